@@ -19,7 +19,7 @@ from madkv.state.session_rows import (
     decode_time,
     split_key,
 )
-from madkv.storage.check import RowChecker
+from madkv.storage.offline.check import RowChecker
 from madkv.storage.records import EXPIRY_KEY
 
 

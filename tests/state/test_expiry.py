@@ -12,8 +12,8 @@ from madkv.limits import MIB
 from madkv.operate.rows import ServerRows
 from madkv.state.operations import Expire, OpenSession, RaiseLevel, Settle
 from madkv.storage.batch import Batch
-from madkv.storage.check import check_data, identify
 from madkv.storage.memory import next_page
+from madkv.storage.offline.check import check_data, identify
 from madkv.storage.overlay import OverlaidPairs
 from madkv.storage.records import INDEX_START, Damaged
 from madkv.wire.transactions import Change, ReadSet, encode_expiring, encode_number, encode_transaction

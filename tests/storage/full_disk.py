@@ -14,8 +14,8 @@ from pathlib import Path
 from madkv.errors import MadKVError
 from madkv.machine.data_directory import DataDirectory
 from madkv.storage.batch import Batch
-from madkv.storage.compaction import compact
 from madkv.storage.directory.directory import READERS_FILE
+from madkv.storage.offline.compaction import compact
 from madkv.storage.records import DiskFull
 from madkv.storage.room import RESERVE_BYTES_MIN
 from tests.processes import ROOT

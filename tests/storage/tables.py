@@ -5,7 +5,7 @@ from pathlib import Path
 import lmdb
 
 from madkv.operate.rows import rows_of
-from madkv.storage.check import check_data, identify
+from madkv.storage.offline.check import check_data, identify
 
 
 def change_table(path: Path, table: bytes, changes: dict[bytes, bytes | None]) -> None:

@@ -18,7 +18,6 @@ from madkv.raft.messages import HardState
 from madkv.state.session_rows import TIME_KEY, encode_record, encode_session, encode_time, record_key, session_key
 from madkv.storage import data_file
 from madkv.storage.batch import Batch
-from madkv.storage.check import PAGES_DAMAGED, Report, RowChecker, check_data, check_pages, identify
 from madkv.storage.directory.directory import (
     CREATING_FILE,
     DATA_FILE,
@@ -29,6 +28,7 @@ from madkv.storage.directory.directory import (
 )
 from madkv.storage.durable import DurableStorage
 from madkv.storage.meta_table import HARD_STATE_KEY, IDENTITY_KEY, META_KEY
+from madkv.storage.offline.check import PAGES_DAMAGED, Report, RowChecker, check_data, check_pages, identify
 from madkv.storage.records import (
     TABLES,
     decode_meta,

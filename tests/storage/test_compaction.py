@@ -13,7 +13,6 @@ from madkv.limits import MIB
 from madkv.operate.check import examine
 from madkv.operate.compact import COMPACTED, INCOMPLETE, REFUSED, compact
 from madkv.raft.messages import HardState
-from madkv.storage import compaction
 from madkv.storage.batch import Batch
 from madkv.storage.data_file import SMALL_FILES_BYTES
 from madkv.storage.directory.directory import (
@@ -25,6 +24,7 @@ from madkv.storage.directory.directory import (
     locked_for_reading,
 )
 from madkv.storage.durable import DurableStorage
+from madkv.storage.offline import compaction
 from madkv.storage.room import MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN
 from tests.needs import need
 from tools.fixtures.stores import DISK, commit, configuration, entry

@@ -11,9 +11,9 @@ import pytest
 
 from madkv.replica.scrub import LOG, META, check_step
 from madkv.storage.batch import Batch
-from madkv.storage.check import Report, check_data
 from madkv.storage.directory.directory import DATA_FILE
 from madkv.storage.files import file_system
+from madkv.storage.offline.check import Report, check_data
 from madkv.storage.records import Damaged
 from madkv.storage.snapshot import PAIRS, SESSIONS
 from tests import SEED

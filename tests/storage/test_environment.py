@@ -13,11 +13,12 @@ import pytest
 
 from madkv.limits import MIB
 from madkv.raft.messages import HardState
-from madkv.storage import check, environment
+from madkv.storage import environment
 from madkv.storage.batch import Batch
-from madkv.storage.check import Report, check_data
 from madkv.storage.directory.directory import DATA_FILE
 from madkv.storage.environment import KEPT_BYTES, MAP_BYTES, MAP_STEP_BYTES, Unavailable, largest_map
+from madkv.storage.offline import check
+from madkv.storage.offline.check import Report, check_data
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, free_address, madkv_command
 from tools.fixtures.stores import commit, entries, opened
 

@@ -11,9 +11,9 @@ from madkv.raft.configuration import DISK_ID_BYTES, Configuration
 from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.storage import records
 from madkv.storage.batch import Batch
-from madkv.storage.check import Report, check_pages
 from madkv.storage.directory.directory import DATA_FILE, Identity, WrongDirectory, parse_disk_id
 from madkv.storage.index import LogIndex
+from madkv.storage.offline.check import Report, check_pages
 from madkv.storage.records import Damaged
 from madkv.storage.trees import used_bytes
 from tools.fixtures.stores import commit, entries, entry, opened

@@ -24,7 +24,7 @@ IN_PROCESS: ByTitle = {
         ),
         ("a backup does not verify the deadlines", BACKUPS, [("host.storage.audit(SESSIONS)", "Audit(SESSIONS)")]),
         ("a backup stops before the unpurged pairs", BACKUPS, [("    if is_whole:", "    if False:")]),
-        ("check verifies no sum", "storage/check.py", [("self._check_sum(name, sums)", "pass")]),
+        ("check verifies no sum", "storage/offline/check.py", [("self._check_sum(name, sums)", "pass")]),
         ("compact verifies no sum", "operate/compact.py", [(BOTH_TABLES, "for table in ():")]),
         ("the scrub verifies no sum", "replica/scrub.py", [("self._storage.audit(table)", "Audit(table)")]),
         ("a retirement does not wait for the leader", "manager/rebuilds.py", [(" and not has_source:", " and False:")]),

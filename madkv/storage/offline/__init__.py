@@ -1,0 +1,3 @@
+"""Work on the files of a stopped node: `check` examines them, `compaction` shrinks the data file, and `salvaged` reads
+what is left of a damaged one.
+"""
