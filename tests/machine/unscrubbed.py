@@ -9,13 +9,13 @@ from functools import partial
 from unittest.mock import patch
 
 from madkv.cli import main
+from madkv.replica.integrity.scrub import PERIOD_SECONDS
 from madkv.replica.interfaces import Tuning
-from madkv.replica.scrub import PERIOD_SECONDS
 
 if __name__ == "__main__":
     level = int(sys.argv.pop(1))
     with (
-        patch("madkv.replica.scrub.FIRST_SECONDS", PERIOD_SECONDS),
+        patch("madkv.replica.integrity.scrub.FIRST_SECONDS", PERIOD_SECONDS),
         patch("madkv.node.node.Tuning", partial(Tuning, flush_writes=8, log_entries_kept=4)),
         patch("madkv.node.serving.LATEST", level),
         patch("madkv.server.serving.LATEST", level),

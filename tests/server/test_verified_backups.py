@@ -11,7 +11,7 @@ from madkv.levels import LATEST
 from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import outcome_of
-from madkv.replica.verifier import Verifier
+from madkv.replica.integrity.verifier import Verifier
 from madkv.server.backups import Backups
 from madkv.state.operations import AssignRanges, Fence, RaiseLevel
 from madkv.storage.directory.directory import Directory

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from madkv.replica.scrub import LOG, META, check_step
+from madkv.replica.integrity.scrub import LOG, META, check_step
 from madkv.storage.batch import Batch
 from madkv.storage.directory.directory import DATA_FILE
 from madkv.storage.files import file_system

@@ -13,7 +13,7 @@ from typing import Any
 from madkv.errors import Busy, shown
 from madkv.limits import KIB
 from madkv.model.ranges import KeyRange
-from madkv.replica.verifier import Verification
+from madkv.replica.integrity.verifier import Verification
 from madkv.state.state_machine import StateMachine
 from madkv.wire.changes import Change
 from madkv.wire.handover import ATTACH, CLOCK, GONE, LEASE, NUMBER, PAIR, RECORD_BYTES, UNLEASE, Record

@@ -2,7 +2,7 @@
 
 from tools.mutations.mutation import ByTitle
 
-SNAPSHOTS, BACKUPS, VERIFIER = "storage/stored_snapshots.py", "server/backups.py", "replica/verifier.py"
+SNAPSHOTS, BACKUPS, VERIFIER = "storage/stored_snapshots.py", "server/backups.py", "replica/integrity/verifier.py"
 BOTH_TABLES = "for table in PAIRS, SESSIONS:"
 
 IN_PROCESS: ByTitle = {
@@ -26,7 +26,7 @@ IN_PROCESS: ByTitle = {
         ("a backup stops before the unpurged pairs", BACKUPS, [("    if is_whole:", "    if False:")]),
         ("check verifies no sum", "storage/offline/check.py", [("self._check_sum(name, sums)", "pass")]),
         ("compact verifies no sum", "operate/compact.py", [(BOTH_TABLES, "for table in ():")]),
-        ("the scrub verifies no sum", "replica/scrub.py", [("self._storage.audit(table)", "Audit(table)")]),
+        ("the scrub verifies no sum", "replica/integrity/scrub.py", [("self._storage.audit(table)", "Audit(table)")]),
         ("a retirement does not wait for the leader", "manager/rebuilds.py", [(" and not has_source:", " and False:")]),
     ],
 }

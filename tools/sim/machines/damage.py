@@ -81,9 +81,9 @@ class DamageSimulation(MachineSimulation):
         patches = {
             "madkv.node.healer.set_aside": self._set_aside,
             "madkv.node.healer.free_bytes": self._room_for_a_second_file,
-            "madkv.replica.scrub.FIRST_SECONDS": SCRUB_SECONDS / 2,
-            "madkv.replica.scrub.PERIOD_SECONDS": SCRUB_SECONDS,
-            "madkv.replica.scrub.STEP_BYTES": 1024,
+            "madkv.replica.integrity.scrub.FIRST_SECONDS": SCRUB_SECONDS / 2,
+            "madkv.replica.integrity.scrub.PERIOD_SECONDS": SCRUB_SECONDS,
+            "madkv.replica.integrity.scrub.STEP_BYTES": 1024,
             "madkv.server.digests.SMALL_RANGE": (range_pairs, MIB),
             "madkv.server.digests.RANGE_PAIRS": range_pairs,
         }

@@ -27,8 +27,8 @@ from twisted.logger import Logger
 from madkv.errors import Busy
 from madkv.limits import KIB
 from madkv.replica.damage import SCRUBBED
+from madkv.replica.integrity.verifier import read_on_thread
 from madkv.replica.interfaces import Readers, Storage
-from madkv.replica.verifier import read_on_thread
 from madkv.storage.disk_scan import check_log, check_meta_table
 from madkv.storage.overlay import Step, StoredView
 from madkv.storage.records import Damaged, index_key
