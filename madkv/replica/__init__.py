@@ -2,4 +2,5 @@
 
 Start with replica.py, the event loop. A write passes through proposals.py, proposer.py, disk_work.py and applier.py.
 reads.py serves the reads that ReadIndex has confirmed, and snapshot_transfer.py catches up lagging peers.
+integrity/ looks for damage in the store, and damage.py reacts to it.
 """

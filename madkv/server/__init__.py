@@ -9,5 +9,5 @@ check. A node with TLS closes a connection without a certificate. Without TLS, t
 
 The node is either `clustered` or `in_memory`. A cluster server answers with `madkv.rpc.starting` until it has a store,
 and then builds `serving`. `txn` has the leader's side of transactions, including their recovery. `expirer` proposes the
-entries that expire keys. `job_throttle` slows down the writers that outrun `splitter` or a learner (`catch_up`).
+entries that expire keys. `job_throttle` slows down the writers that outrun a `split` or a learner (`catch_up`).
 """

@@ -8,7 +8,7 @@
     COMPACTING  the copy that `madkv compact` is writing; if it is left over, it is deleted
     DAMAGED     exists once damage has been found in the data, and says what it is; see `madkv.replica.damage`
     CRASHED     exists beside DAMAGED if the damage has crashed the process; see `madkv.node.crash_note`
-    REBUILD     the state of the latest rebuild, whose old files are in damaged-…; see `madkv.storage.directory.rebuild_record`
+    REBUILD     the state of the latest rebuild, whose old files are in damaged-…; see `rebuild_record`
     data.mdb    the LMDB environment (lock.mdb next to it belongs to LMDB)
 
 The lock is taken on the directory itself, since an operator might delete a lock file that looks stale. An unsuitable
