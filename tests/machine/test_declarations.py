@@ -31,6 +31,10 @@ WITH_WEB = declared("web", WEB, KEY, CLOSED)
         f"{SECRET[:40]}\r\n{SECRET[40:]}\r\n".encode(),
         f"{SECRET}\r\n".encode("utf-8-sig"),
         f"{SECRET}\r\n".encode("utf-16"),
+        f"\ufeff{SECRET}\r\n".encode("utf-16-be"),
+        f"{SECRET}\r\n".encode("utf-16-le"),
+        f"{SECRET}\r\n".encode("utf-16-be"),
+        f"{SECRET}\r\n".encode("utf-32"),
     ],
 )
 def test_a_secret_is_the_same_however_it_was_saved(tmp_path: Path, data: bytes) -> None:
@@ -40,6 +44,25 @@ def test_a_secret_is_the_same_however_it_was_saved(tmp_path: Path, data: bytes) 
 
 def test_the_key_of_a_secret_never_changes() -> None:
     assert ProgramSecret.derive(SECRET).key_hash.hex() == "fbcc14edd00e359cc2f998a32b806b3c"
+
+
+@pytest.mark.parametrize(
+    ("data", "secret"),
+    [
+        (f"é{SECRET}".encode(), f"é{SECRET}"),
+        (f"é{SECRET}".encode("utf-16"), f"é{SECRET}"),
+        (f"é{SECRET}".encode("latin-1"), f"é{SECRET}"),
+        (b"\xc3\xa9\xff\x85\xa0" + SECRET.encode(), f"\xc3\xa9\xff{SECRET}"),
+        (b"\xed\xb0\x80" + SECRET.encode(), f"\xed\xb0\x80{SECRET}"),
+        (b"\xff\xfe\0\xd8" + SECRET.encode(), f"\xff\xfe\0\xd8{SECRET}"),
+        (b"\0" + SECRET.encode(), f"\0{SECRET}"),
+        (b"\0a" + b"01" * 32, "a" + "\u3031" * 32),
+    ],
+    ids=["utf-8", "utf-16", "latin-1", "random", "surrogate", "surrogate-in-utf-16", "odd-length", "like-utf-16"],
+)
+def test_the_secret_in_any_bytes_never_changes(tmp_path: Path, data: bytes, secret: str) -> None:
+    (tmp_path / "secret").write_bytes(data)
+    assert read_secret(tmp_path / "secret") == secret
 
 
 def test_a_proof_holds_only_for_its_secret_its_role_and_all_three_keys() -> None:

@@ -10,7 +10,7 @@ from madkv.pki.machine_certificates import read_shared_secret
 
 @pytest.mark.parametrize("command", ["start", "certificates"])
 @pytest.mark.parametrize("text", ["1abc\n", "\r\n \n1abc", "madkv certificates --join kv0:3777 --secret 1abc\r\n"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 def test_the_secret_comes_from_a_file_or_stdin(command, text, encoding, tmp_path):
     (path := tmp_path / "secret").write_text(text, encoding)
     assert _parser().parse_args([command, "--secret", f"@{path}"]).secret == "1abc"
@@ -37,3 +37,9 @@ def test_a_byte_order_mark_stays_in_a_shared_secret_with_a_warning(encoding, tmp
     (path := tmp_path / "secret").write_text("a" * 64, encoding)
     assert read_shared_secret(path).encode("latin-1") == path.read_bytes()
     assert ("byte-order mark" in capfd.readouterr().err) == (encoding != "utf-8")
+
+
+@pytest.mark.parametrize("data", [("é" * 32).encode(), ("a" * 32).encode("utf-16-le"), bytes(range(128, 200))], ids=len)
+def test_a_shared_secret_is_the_bytes_of_its_file(data, tmp_path):
+    (path := tmp_path / "secret").write_bytes(data + b"\r\n")
+    assert read_shared_secret(path).encode("latin-1") == data
