@@ -1,11 +1,11 @@
 """Validates the options of `madkv gateway`, and reads the files that they name."""
 
 import argparse
-import codecs
 import os
 from collections.abc import Sequence
 from ipaddress import ip_address
 from itertools import permutations
+from json import detect_encoding
 from pathlib import Path
 
 import attrs
@@ -120,15 +120,17 @@ def _resolved(address: Address) -> Address:
 
 
 def _password(path: Path) -> bytes:
-    """Return the file's only line, without surrounding white space. Editors may have added a byte-order mark."""
+    """Return the file's only line, in UTF-8 and without surrounding white space. Other bytes stay as they are."""
     with path.open("rb") as file:
         data = file.read(UNAUTHENTICATED_WORD_BYTES_MAX + 1)
     if len(data) > UNAUTHENTICATED_WORD_BYTES_MAX:
         raise InvalidArgument(f"{path} has more than {UNAUTHENTICATED_WORD_BYTES_MAX:,} bytes")
     refuse_zeroed(path, data)
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        data = data.decode("utf-16", errors="replace").encode()
-    lines = data.removeprefix(codecs.BOM_UTF8).strip().splitlines()
+    try:
+        text = data.decode(detect_encoding(data), "surrogateescape")
+    except UnicodeDecodeError as error:
+        raise InvalidArgument(f"{path} is not valid {error.encoding.upper()}: save the password as UTF-8") from None
+    lines = text.encode(errors="surrogateescape").strip().splitlines()
     if len(lines) != 1:
         raise InvalidArgument(f"{path} must have one line, the password; it has {len(lines)}")
     return lines[0]

@@ -100,8 +100,8 @@ def secret_in(path: Path) -> str:
     """Return the text of a file without its byte-order mark and white space, which editors change. Raises OSError."""
     data = read_bytes(path)
     try:
-        text = data.decode(detect_encoding(data)).encode().decode()
-    except UnicodeError:  # Random bytes are a good secret too.
+        text = data.decode(detect_encoding(data))
+    except UnicodeDecodeError:  # Random bytes are a good secret too, and programs' keys are derived from this reading.
         text = data.decode("latin-1")
     return "".join(text.split())
 
