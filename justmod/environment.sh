@@ -16,7 +16,7 @@ ready() {
     # Without -e, `pip install .` replaces the link to the sources by a copy, which would ignore all edits.
     has_package madkv && return 1
     # `uv sync` removes the sets that go beyond `dev`.
-    case $1 in peers | fuzz) has_package pysyncobj || return 1 ;; esac
+    case $1 in peers | fuzz) has_package hpack || return 1 ;; esac
     { IFS= read -r made_for && IFS= read -r made_with && read -r _ && read -r sets; } <.venv/ready || return 1
     [ "$made_for" = "$root" ] || return 1
     case " $sets " in *" $1 "*) ;; *) return 1 ;; esac

@@ -59,27 +59,26 @@ def rows(table: str) -> dict[str, list[str]]:
 RECORD = record(
     *(run("madkv-rf3", "a", each) for each in (4000, 5000, 3000)),
     *(run("madkv-rf1", "a", each) for each in (7000,)),
-    *(run("etcd", "a", each, records=800) for each in (1000, 900, 9000)),
+    *(run("etcd-thin", "a", each, records=800) for each in (1000, 900, 9000)),
     run("redis", "a", 10_000),
     run("madkv-rf3", "put-1", 700, p50=1200),
-    run("etcd", "put-1", 500, p50=2400),
-    run("floor", "put-1", 1500, p50=700, inside_p50_us=600.0),
+    run("etcd-thin", "put-1", 500, p50=2400),
 )
 
 
 def test_the_main_table_has_medians_and_the_latency_of_single_puts() -> None:
     table = rows(comparison.main_table(RECORD))
-    assert table[""] == ["MadKV, rf 3", "MadKV, rf 1", "etcd, grpcio clients", "Redis", "bare floor"]
-    assert table["YCSB A, 10 clients"] == ["4,000", "7,000", "1,000", "10,000", "–"]
-    assert table["YCSB load (of A), 10 clients"] == ["2,000", "3,500", "500", "5,000", "–"]
-    assert table["Put 1 KB, 1 client"] == ["1,200 us", "–", "2,400 us", "–", "700 us"]
+    assert table[""] == ["MadKV, rf 3", "MadKV, rf 1", "etcd, thin clients", "Redis"]
+    assert table["YCSB A, 10 clients"] == ["4,000", "7,000", "1,000", "10,000"]
+    assert table["YCSB load (of A), 10 clients"] == ["2,000", "3,500", "500", "5,000"]
+    assert table["Put 1 KB, 1 client"] == ["1,200 us", "–", "2,400 us", "–"]
 
 
 def test_ratios_use_medians_and_compare_redis_with_rf1() -> None:
     table = rows(comparison.ratio_table(RECORD))
     assert table[""][3] == "Redis (MadKV, rf 1)"
-    assert table["YCSB A, 10 clients"] == ["–", "0.57x", "4.00x", "0.70x", "–"]
-    assert table["Put 1 KB, 1 client"] == ["–", "–", "0.50x", "–", "1.71x"]
+    assert table["YCSB A, 10 clients"] == ["–", "0.57x", "4.00x", "0.70x"]
+    assert table["Put 1 KB, 1 client"] == ["–", "–", "0.50x", "–"]
 
 
 # --- the plan ---------------------------------------------------------------------------------------------------------

@@ -8,20 +8,15 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import attrs
-import lmdb
 import psutil
 import pytest
 
-from madkv.host.ports import free_ports
 from tests.needs import missing, need, unmet
 from tools.bench import compare
 from tools.bench.cells import CELLS_BY_NAME, CellFailed, Settings, measure, run_pipelined
-from tools.bench.peers import framed
-from tools.bench.peers.floor import Leader
 from tools.bench.peers.launch import Deployment
 from tools.bench.systems import BY_NAME, SYSTEMS, System
 from tools.common.checkout import ROOT
-from tools.harness.service import Service
 
 if not missing("peers"):  # trial cannot skip a module while it imports it.
     from tools.bench.peers import http2
@@ -71,15 +66,13 @@ STOP
 """
 
 _VARIANTS = [f"madkv-rf3-{each}" for each in ("p5", "slow", "tls", "rights-tls", "pypy", "pypy-tls")]
-STORES = [system for system in SYSTEMS if system.name not in ("floor", "madkv-start3-tls", *_VARIANTS)]
+STORES = [system for system in SYSTEMS if system.name not in ("madkv-start3-tls", *_VARIANTS)]
 """Systems with distinct line clients; MadKV's variants share one."""
 
 
 def needed(system: System) -> None:
     """Skip the test if the system is not installed."""
     if why := system.missing():
-        if system.name == "oxidedb":  # It is in no extra.
-            pytest.skip(why)
         unmet(why)
 
 
@@ -99,18 +92,16 @@ def test_every_store_speaks_the_line_interface(system: System, tmp_path: Path) -
 @pytest.mark.parametrize("system", SYSTEMS, ids=lambda system: system.name)
 def test_every_store_completes_a_short_cell(system: System, tmp_path: Path) -> None:
     needed(system)
-    # Workload A has hot keys, and conflicting OxideDB transactions wait for seconds.
-    is_single = system.only is not None or system.name == "oxidedb"
-    cell = CELLS_BY_NAME["put-1" if is_single else "a"]
+    cell = CELLS_BY_NAME["a"]
     figures = measure(system, cell, 0, settings_in(tmp_path))
     assert (figures["system"], figures["cell"]) == (system.name, cell.name)
-    assert figures["records"] == (100 if is_single else 40)
+    assert figures["records"] == 40
     assert figures["calls"] >= 1 and figures["throughput"] == pytest.approx(
         figures["calls"] / figures["seconds"], rel=0.01
     )
     latency = figures["latency_us"]
     assert 0 < latency["p50"] <= latency["p99"] <= latency["max"]
-    assert set(figures["by_kind_us"]) <= ({"INSERT"} if is_single else {"READ", "UPDATE"})
+    assert set(figures["by_kind_us"]) <= {"READ", "UPDATE"}
     assert list(tmp_path.iterdir()) == [], "the data directory was not removed"
 
 
@@ -148,12 +139,12 @@ def test_large_calls_respect_flow_control(tmp_path: Path) -> None:
 
 
 def test_a_comparison_writes_json_markdown_and_plot(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["quick=yes", "seconds=0.3", "records=20", "clients=2", "systems=madkv-rf1,floor", "cells=c,put-1"]
+    words = ["quick=yes", "seconds=0.3", "records=20", "clients=2", "systems=madkv-rf1,madkv-start", "cells=c,put-1"]
     assert compare.main([*words, f"out={tmp_path}/out", f"data={tmp_path}"]) == 0
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["compare.json", "compare.md", "compare.png"]
     text = (tmp_path / "out" / "compare.md").read_text()
-    assert "| YCSB C, 2 clients |" in text and "inside its leader" in text
-    assert capsys.readouterr().out.startswith("3 runs of 0.3 s")
+    assert "| YCSB C, 2 clients |" in text and "| Put 1 KB, 1 client |" in text
+    assert capsys.readouterr().out.startswith("4 runs of 0.3 s")
 
 
 def test_an_interrupted_comparison_saves_results_and_leaks_no_processes(tmp_path: Path) -> None:
@@ -183,38 +174,6 @@ def test_a_cell_fails_with_a_reason_if_its_store_is_down(tmp_path: Path) -> None
     system = attrs.evolve(SYSTEMS[0], name="gone", start=start)
     with pytest.raises(CellFailed, match=r"(?s)gone, a: client \d (exited|closed) .* no store"):
         measure(system, CELLS_BY_NAME["a"], 0, settings_in(tmp_path))
-
-
-def test_the_floor_persists_each_put_on_two_disks(tmp_path: Path) -> None:
-    ports = free_ports(2)
-    program = [sys.executable, "-m", "tools.bench.peers.floor", "follower"]
-    commands = [[*program, str(port), str(tmp_path / str(port))] for port in ports]
-    with Service([], commands, ports):
-        leader = Leader(tmp_path / "leader", [f"127.0.0.1:{port}" for port in ports])
-        for number in range(50):
-            leader.put(b"key", b"%d" % number)
-        assert len(leader.durations_ns) == 50
-        followers = [entries(tmp_path / str(port)) for port in ports]
-        leader.close()
-    whole = [b"key%d" % number for number in range(50)]
-    assert entries(tmp_path / "leader") == whole
-    assert whole in followers
-    assert all(each == whole[: len(each)] for each in followers)
-
-
-def entries(directory: Path) -> list[bytes]:
-    """Return the entries in one of the `floor` baseline's logs."""
-    with lmdb.open(str(directory), readonly=True) as environment, environment.begin() as transaction:
-        return [bytes(entry) for _, entry in transaction.cursor()]
-
-
-def test_requests_are_reassembled_from_any_fragmentation() -> None:
-    sent = [(framed.PUT, b"key", b"value"), (framed.GET, b"k", b""), (framed.SCAN, b"a", b"z")]
-    data = b"".join(framed.request(*each) for each in sent)
-    for size in range(1, len(data) + 1):
-        requests = framed.Requests()
-        came = [each for at in range(0, len(data), size) for each in requests.feed(data[at : at + size])]
-        assert came == sent
 
 
 # --- gRPC framing -----------------------------------------------------------------------------------------------------

@@ -46,8 +46,7 @@ OPTIONAL = {
 lazily.
 """
 PYTEST_PLUGIN = {"madkv.pytest_plugin"}
-INSTALLED_BY_HAND = {"oxidedb"}
-NOT_INSTALLED_FOR_TESTS = {"google": "protobuf", "grpc": "grpcio"}
+NOT_INSTALLED_FOR_TESTS = {"google": "protobuf"}
 """Distributions whose import name differs and cannot be looked up in the `dev` set."""
 
 
@@ -124,7 +123,7 @@ providers = cache(metadata.packages_distributions)
 def is_declared(top: str, package_set: str) -> bool:
     if top in ("tools", "tests"):  # these are in the checkout, not in an installation
         return PACKAGE_SETS.index(package_set) >= PACKAGE_SETS.index("recipes" if top == "tools" else "dev")
-    if top in stdlib_module_names or top in INSTALLED_BY_HAND:
+    if top in stdlib_module_names:
         return True
     owners = providers().get(top, [NOT_INSTALLED_FOR_TESTS.get(top, top)])
     return any(canonicalize_name(each) in distributions(package_set) for each in owners)

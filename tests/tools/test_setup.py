@@ -378,7 +378,7 @@ def test_an_installed_copy_of_the_sources_is_replaced(installer: Installer, tmp_
 
 
 def test_a_set_that_uv_has_removed_is_installed_again(installer: Installer, tmp_path: Path) -> None:
-    package = ".venv/lib/python3.12/site-packages/pysyncobj/__init__.py"
+    package = ".venv/lib/python3.12/site-packages/hpack/__init__.py"
     installer.need("peers")
     make_files(tmp_path, package)
     assert installer.need("peers") == ""

@@ -73,8 +73,6 @@ class Cell:
 
     def suits(self, system: System) -> bool:
         """Return whether this cell applies to the system."""
-        if system.only is not None:
-            return self.name in system.only
         if self.fault is not None:
             return system.name in FAILING_OVER
         return not self.pipelined or system.name in PIPELINED
@@ -162,7 +160,6 @@ def measure(system: System, cell: Cell, repetition: int, settings: Settings) -> 
             with system.start(Path(root), cell.workload == "e") as deployment:
                 run = failover if cell.fault else pipelined if cell.pipelined else run_line_clients
                 figures = run(deployment, cell, repetition, settings)
-                figures.update(deployment.extra())
         except (BenchError, CellFailed, MadKVError, OSError) as error:
             raise CellFailed(f"{system.name}, {cell.name}: {error}") from error
     return {

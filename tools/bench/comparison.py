@@ -235,7 +235,6 @@ def rate_sections(record: Record) -> list[str]:
         "## Calls per second (for Put with 1 client: median latency)",
         main_table(record),
         *ratios(record),
-        *floor_lines(record),
         "## Latency of all calls, median / 99th percentile, ms",
         latency_table(record),
         "## CPU per call, all server processes / client, us",
@@ -252,14 +251,6 @@ def disk_latencies(record: Record) -> Iterator[tuple[str, str]]:
     for figure, title in (("sync_us", "append and sync 1 KiB"), ("commit_us", "bare LMDB commit of 1 KiB")):
         if durations := [run[figure] for run in record["runs"] if figure in run]:
             yield title, f"{statistics.median(durations):,.0f} us ({min(durations):,.0f} to {max(durations):,.0f})"
-
-
-def floor_lines(record: Record) -> list[str]:
-    """Report the `floor` baseline's Put latency, as measured inside its leader."""
-    inside = median_of(runs_of(record, "floor", "put-1"), lambda run: run.get("inside_p50_us"))
-    if inside is None:
-        return []
-    return [f"The floor's Put takes {inside:,.0f} us inside its leader, without the client and its socket (median)."]
 
 
 def incomplete_loads(record: Record) -> list[str]:

@@ -50,8 +50,6 @@ class System:
     """
     is_default: bool = True
     """Whether to measure it when no systems are named."""
-    only: frozenset[str] | None = None
-    """The cells it runs in; None for all that its clients support."""
 
 
 @contextmanager
@@ -180,16 +178,15 @@ def _on_pypy(tls: bool) -> System:
     )
 
 
-_ETCD_DURABILITY = "write-ahead log, synced before each acknowledgement; on the disks of 2 of 3"
-_SCANLESS = "a SWAP is one Put with prev_kv; reads linearizable; clients talk to the leader"
 _ETCD_THIN = System(
     name="etcd-thin",
     title="etcd, thin clients",
-    durability=_ETCD_DURABILITY,
-    remarks=f"the same servers; {_SCANLESS}, minimal gRPC over a plain socket",
+    durability="write-ahead log, synced before each acknowledgement; on the disks of 2 of 3",
+    remarks="defaults, three nodes; a SWAP is one Put with prev_kv; reads linearizable; clients talk to the leader, "
+    "minimal gRPC over a plain socket",
     missing=lambda: launch.missing_program("etcd", "etcd-server") or launch.missing_module("hpack", "google.protobuf"),
     version=launch.etcd_version,
-    start=lambda root, ordered: launch.etcd(root, "etcd_thin"),
+    start=lambda root, ordered: launch.etcd(root),
 )
 
 SYSTEMS: tuple[System, ...] = (
@@ -225,57 +222,14 @@ SYSTEMS: tuple[System, ...] = (
         start=lambda root, ordered: _madkv_with_a_slow_disk(root),
         is_default=False,
     ),
-    System(
-        name="etcd",
-        title="etcd, grpcio clients",
-        durability=_ETCD_DURABILITY,
-        remarks=f"defaults, three nodes; {_SCANLESS}, over grpcio",
-        missing=lambda: (
-            launch.missing_program("etcd", "etcd-server") or launch.missing_module("grpc", "google.protobuf")
-        ),
-        version=lambda: f"{launch.etcd_version()}, grpcio {launch.module_version('grpcio')}",
-        start=lambda root, ordered: launch.etcd(root, "etcd_line"),
-    ),
     _ETCD_THIN,
     attrs.evolve(
         _ETCD_THIN,
         name=f"etcd-thin{TLS}",
         title="etcd, thin clients, TLS",
         remarks="as etcd with thin clients; TLS with certificates on both sides of every connection",
-        start=lambda root, ordered: launch.etcd(root, "etcd_thin", tls=True),
+        start=lambda root, ordered: launch.etcd(root, tls=True),
         is_default=False,
-    ),
-    System(
-        name="pysyncobj",
-        title="PySyncObj",
-        durability="its journal, with the msync added that it lacks; on the disks of 2 of 3",
-        remarks="three nodes, appendEntriesUseBatch=False; every call goes through its log, reads too, since it has no "
-        "other linearizable read; clients talk to the leader over a socket of ours, which retries calls that the "
-        "library drops",
-        missing=lambda: launch.missing_module("pysyncobj"),
-        version=lambda: launch.module_version("pysyncobj"),
-        start=lambda root, ordered: launch.pysyncobj(root, sync=True),
-    ),
-    System(
-        name="pysyncobj-unsynced",
-        title="PySyncObj, unmodified",
-        durability="NOT DURABLE: its journal is a mapped file that it never syncs",
-        remarks="as above, without the msync",
-        missing=lambda: launch.missing_module("pysyncobj"),
-        version=lambda: launch.module_version("pysyncobj"),
-        start=lambda root, ordered: launch.pysyncobj(root, sync=False),
-        is_default=False,
-    ),
-    System(
-        name="oxidedb",
-        title="OxideDB",
-        durability="SQLite, with synchronous=FULL, which it does not set itself; on the disks of 2 of 3",
-        remarks="three nodes, one shard; a PUT or SWAP is a transaction that reads the old value (its own plain write "
-        "is one that does not read); transactions on one key wait for one another's locks; "
-        "reads linearizable; its own client, over grpcio",
-        missing=lambda: launch.missing_module("oxidedb", to_get="oxidedb==0.1.0"),
-        version=lambda: launch.module_version("oxidedb"),
-        start=lambda root, ordered: launch.oxidedb(root),
     ),
     System(
         name="redis",
@@ -286,16 +240,6 @@ SYSTEMS: tuple[System, ...] = (
         missing=lambda: launch.missing_program("redis-server", "redis-server") or launch.missing_module("redis"),
         version=launch.redis_version,
         start=launch.redis,
-    ),
-    System(
-        name="floor",
-        title="bare floor",
-        durability="LMDB, synced at each commit; on the disks of 2 of 3",
-        remarks="no store: three processes, two sockets, LMDB commits, nothing else",
-        missing=lambda: None,
-        version=lambda: f"of MadKV {madkv.__version__}",
-        start=lambda root, ordered: launch.floor(root),
-        only=frozenset({"put-1"}),
     ),
 )
 

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -14,14 +14,12 @@ import attrs
 
 from madkv.host.ports import free_ports
 from tools.bench.peers.etcd_members import EtcdMembers
-from tools.harness.service import START_SECONDS_MAX, Service, ServiceError, is_listening
+from tools.harness.service import Service, ServiceError
 
 HOST = "127.0.0.1"
 LEADER_SECONDS_MAX = 30.0
 POLL_SECONDS = 0.05
 QUERY_TIMEOUT_SECONDS = 2.0
-OXIDEDB_PORT_OFFSETS = (1000, 1001)
-"""Offsets of the group ports from a node's base port."""
 ORDERED = "/ordered"
 """Address suffix that makes the Redis client maintain an ordered key index."""
 
@@ -47,8 +45,6 @@ class Deployment:
     """Server process ids."""
     pipelined: Sequence[str] = ()
     """Arguments for `tools.bench.pipelined`; empty if the store has no pipelined client."""
-    extra: Callable[[], Mapping[str, float]] = dict
-    """Returns metrics reported by the store itself. Call it after the clients have disconnected."""
     members: Members | None = None
 
 
@@ -59,7 +55,7 @@ def missing_program(program: str, package: str) -> str | None:
     return f"no program `{program}` on the PATH: apt-get install {package} (its service need not run)"
 
 
-def missing_module(*modules: str, to_get: str = "-e '.[peers]'") -> str | None:
+def missing_module(*modules: str) -> str | None:
     """Return installation instructions if any of the modules cannot be imported."""
     for module in modules:
         try:
@@ -67,7 +63,7 @@ def missing_module(*modules: str, to_get: str = "-e '.[peers]'") -> str | None:
         except ModuleNotFoundError:
             found = None
         if found is None:
-            return f"no Python module `{module}`: .venv/bin/pip install {to_get}"
+            return f"no Python module `{module}`: .venv/bin/pip install -e '.[peers]'"
     return None
 
 
@@ -91,7 +87,7 @@ def _output_of(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
-def _wait_for_leader(addresses: Sequence[str], leads: Callable[[str], bool], service: Service | EtcdMembers) -> str:
+def _wait_for_leader(addresses: Sequence[str], leads: Callable[[str], bool], members: EtcdMembers) -> str:
     """Wait for a leader and return its address. Raises ServiceError on timeout."""
     deadline = time.monotonic() + LEADER_SECONDS_MAX
     why = "no node reports being the leader"
@@ -103,12 +99,12 @@ def _wait_for_leader(addresses: Sequence[str], leads: Callable[[str], bool], ser
             except Exception as error:  # any error is possible during start-up
                 why = f"{address}: {error}"
         time.sleep(POLL_SECONDS)
-    raise ServiceError(f"no leader within {LEADER_SECONDS_MAX:g} s ({why}); node output:\n{service.said()}")
+    raise ServiceError(f"no leader within {LEADER_SECONDS_MAX:g} s ({why}); node output:\n{members.said()}")
 
 
 @contextmanager
-def etcd(root: Path, client: str, tls: bool = False) -> Iterator[Deployment]:
-    """Run three members, with line clients from the module `client` connected to the leader."""
+def etcd(root: Path, tls: bool = False) -> Iterator[Deployment]:
+    """Run three members, with line clients connected to the leader."""
     # Imported lazily: its dependencies may not be installed.
     from tools.bench.peers import etcd_thin
 
@@ -134,9 +130,9 @@ def etcd(root: Path, client: str, tls: bool = False) -> Iterator[Deployment]:
             members.start(member)
         leader = find_leader()
         yield Deployment(
-            client=[sys.executable, "-m", f"tools.bench.peers.{client}", leader],
+            client=[sys.executable, "-m", etcd_thin.__name__, leader],
             pids=pids(),
-            pipelined=["etcd", leader] if client == "etcd_thin" and not tls else [],
+            pipelined=[] if tls else ["etcd", leader],
             members=Members(
                 [sys.executable, "-m", "tools.bench.peers.etcd_failover", ",".join(addresses)],
                 lambda: pids()[addresses.index(find_leader())],
@@ -145,61 +141,6 @@ def etcd(root: Path, client: str, tls: bool = False) -> Iterator[Deployment]:
         )
     finally:
         members.kill(*members.machines)
-
-
-@contextmanager
-def pysyncobj(root: Path, sync: bool) -> Iterator[Deployment]:
-    """Run three nodes, with line clients connected to the leader."""
-    from tools.bench.peers import framed
-
-    ports = free_ports(6)
-    peers = [f"{HOST}:{port}" for port in ports[3:]]
-    with_setting = ["env", f"MADKV_PYSYNCOBJ_SYNC={'yes' if sync else 'no'}"]
-    commands = [
-        [
-            *(*with_setting, sys.executable, "-m", "tools.bench.peers.pysyncobj_node", str(ports[number])),
-            *(peers[number], ",".join(peer for peer in peers if peer != peers[number]), str(root / f"n{number}")),
-        ]
-        for number in range(3)
-    ]
-    with Service([], commands, ports[:3]) as service:
-        addresses = [f"{HOST}:{port}" for port in ports[:3]]
-        leader = _wait_for_leader(addresses, lambda address: framed.leads(address, QUERY_TIMEOUT_SECONDS), service)
-        yield Deployment(client=[sys.executable, "-m", framed.__name__, leader], pids=service.pids)
-
-
-@contextmanager
-def oxidedb(root: Path) -> Iterator[Deployment]:
-    """Run one shard on three nodes."""
-    module = [sys.executable, "-m", "tools.bench.peers.oxidedb_line"]
-    ports = _oxidedb_ports()
-    commands = [
-        [
-            *(*module, "node", "--node-id", str(number), "--port", str(port), "--data-dir", str(root / f"n{number}")),
-            *("--peers", ",".join(f"{n}@{HOST}:{other}" for n, other in enumerate(ports, 1) if n != number)),
-            *("--num-shards", "1", "--no-stdin-watch"),
-        ]
-        for number, port in enumerate(ports, 1)
-    ]
-    with Service([], commands, ports) as service:
-        client = [*module, ",".join(f"{HOST}:{port}" for port in ports)]
-
-        def serves(_: str) -> bool:
-            done = subprocess.run(
-                client, input=b"GET madkv-ready\nSTOP\n", capture_output=True, timeout=START_SECONDS_MAX
-            )
-            return done.returncode == 0
-
-        _wait_for_leader([client[-1]], serves, service)
-        yield Deployment(client=client, pids=service.pids)
-
-
-def _oxidedb_ports() -> list[int]:
-    """Return a base port for each node, such that its two group ports are free as well."""
-    found = [
-        port for port in free_ports(30) if not any(is_listening(port + distance) for distance in OXIDEDB_PORT_OFFSETS)
-    ]
-    return found[:3]
 
 
 @contextmanager
@@ -213,26 +154,3 @@ def redis(root: Path, ordered: bool) -> Iterator[Deployment]:
     with Service([], [command], [port]) as service:
         address = f"{HOST}:{port}{ORDERED if ordered else ''}"
         yield Deployment(client=[sys.executable, "-m", "tools.bench.peers.redis_line", address], pids=service.pids)
-
-
-@contextmanager
-def floor(root: Path) -> Iterator[Deployment]:
-    """Run a leader and two followers."""
-    from tools.bench.peers import floor as program
-    from tools.bench.peers import framed
-
-    ports = free_ports(3)
-    module = [sys.executable, "-m", program.__name__]
-    followers = [[*module, "follower", str(port), str(root / f"f{port}")] for port in ports[1:]]
-    with Service([], followers, ports[1:]) as service:
-        leading = [
-            *(*module, "leader", str(ports[0]), str(root / "leader")),
-            *(f"{HOST}:{port}" for port in ports[1:]),
-        ]
-        with Service([], [leading], ports[:1]) as leader:
-            address = f"{HOST}:{ports[0]}"
-            yield Deployment(
-                client=[sys.executable, "-m", framed.__name__, address],
-                pids=[*leader.pids, *service.pids],
-                extra=lambda: {"inside_p50_us": program.inside_p50_us(address)},
-            )
