@@ -22,7 +22,6 @@ OLDEST = (3, 11)
 NEWEST = (3, 14)
 SETS = {
     "recipes": "MadKV and its dependencies (half a minute on a slow machine)",
-    "bench": "benchmark dependencies",
     "report": "report dependencies",
     "site": "the site's generator",
     "dev": "test dependencies (half a minute, or two on a slow machine)",

@@ -95,14 +95,13 @@ def calls(run: Run, shell: str) -> list[str]:
 def test_no_tools_are_installed(wheel: Path) -> None:
     names = [Path(name) for name in zipfile.ZipFile(wheel).namelist()]
     assert {name.parts[0] for name in names if not name.parts[0].endswith(".dist-info")} == {"madkv", "twisted"}
-    assert not {"bench", "testing"} & {name.parts[1] for name in names}
     assert Path("madkv/monitor/page/index.html") in names
     assert {Path("madkv/gateway/commands", name) for name in ("cjson.lua", "sandbox.lua")} <= {*names}
 
 
 def test_every_module_of_the_checkout_can_be_imported_from_the_wheel(programs: Path) -> None:
     paths = (path.relative_to(ROOT).with_suffix("") for path in (ROOT / "madkv").rglob("*.py"))
-    names = [".".join(path.parts) for path in paths if path.parts[1] not in ("bench", "testing")]
+    names = [".".join(path.parts) for path in paths]
     script = "import importlib, sys; print(*(importlib.import_module(name).__file__ for name in sys.argv[1:]))"
     done = subprocess.run([programs / "python", "-I", "-c", script, *names], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

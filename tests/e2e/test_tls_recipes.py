@@ -43,7 +43,7 @@ def operate(*words: str) -> subprocess.CompletedProcess[str]:
 
 def run(tool: str, directory: Path, *words: str) -> subprocess.CompletedProcess[str]:
     """Run a tool with correct clients and generous timeouts."""
-    command = [sys.executable, "-m", f"madkv.testing.{tool}", *words, "--just", just_script(directory, "pauses")]
+    command = [sys.executable, "-m", f"tools.{tool}", *words, "--just", just_script(directory, "pauses")]
     return forking.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
 
 
@@ -86,10 +86,10 @@ def test_a_cluster_restores_the_tls_environment(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("tool", "words"),
     [
-        ("testcase", ["1", "--module", "p2"]),
-        ("crashfuzz", ["p2", "2", "ops=300"]),
-        ("chaos", ["seconds=3", "partitions=1", "rf=3", "managers=1", "network=no"]),
-        ("rolling", ["partitions=1", "clients=2"]),
+        ("course.testcase", ["1", "--module", "p2"]),
+        ("faults.crashfuzz", ["p2", "2", "ops=300"]),
+        ("faults.chaos", ["seconds=3", "partitions=1", "rf=3", "managers=1", "network=no"]),
+        ("faults.rolling", ["partitions=1", "clients=2"]),
     ],
 )
 def test_tools_that_start_their_own_cluster_pass_with_tls(tmp_path: Path, tool: str, words: list[str]) -> None:
@@ -105,10 +105,10 @@ def test_the_fuzzer_takes_certificates_from_the_environment(tmp_path: Path, monk
     authority.make(directory, {"s0": ["127.0.0.1"]}, ["client"])
     with ServerProcess(*authority.options_of(directory, "s0")) as server:
         words = ["3", "yes", "--address", server.address, "ops=50", "call-seconds=2"]
-        refused = run("fuzz", tmp_path, *words)
+        refused = run("course.fuzz", tmp_path, *words)
         assert refused.returncode == 1 and WITH_PLAIN_NODES in refused.stderr
         monkeypatch.setenv("MADKV_TLS", str(directory))
-        done = run("fuzz", tmp_path, *words)
+        done = run("course.fuzz", tmp_path, *words)
         assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -75,12 +75,6 @@ def test_the_course_stage_runs_the_default_tests_on_python_3_12_and_later_stages
     assert re.findall("recipe's Python: (.*)", done.stdout) == ["python3.12", "python3.13"]
 
 
-@pytest.mark.gate
-def test_the_released_stages_still_run(ci):
-    done, calls = ci("test", "slow", "commands", "faults", "simulations", "pypy", "containers", "lowest")
-    assert done.returncode == 0 and any("--stage=features" in call for call in calls), done
-
-
 @pytest.mark.parametrize(("given", "expected"), [("", "0"), ("7", "7"), ("random", r"\d+")])
 def test_all_recipes_get_the_seed_that_the_summary_names(ci, given, expected):
     done, calls = ci("test", "simulations", MADKV_SEED=given)

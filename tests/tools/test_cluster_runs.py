@@ -29,7 +29,7 @@ def run(tool: str, directory: Path, lie: str, *words: str) -> subprocess.Complet
 
 def test_correct_clients_pass(tmp_path: Path) -> None:
     log = tmp_path / "logs" / "test.log"
-    done = run("madkv.testing.testcase", tmp_path, "nothing", "1", "--module", "p2", "--log", str(log))
+    done = run("tools.course.testcase", tmp_path, "nothing", "1", "--module", "p2", "--log", str(log))
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     assert done.stdout.splitlines()[-1] == "Testcase 1: PASSED"
     assert "* killed (SIGKILL): s" in done.stdout and "* restarted: s" in done.stdout
@@ -38,7 +38,7 @@ def test_correct_clients_pass(tmp_path: Path) -> None:
 
 
 def test_an_unknown_testcase_prints_a_one_line_error(tmp_path: Path) -> None:
-    done = run("madkv.testing.testcase", tmp_path, "nothing", "2", "--module", "p2")
+    done = run("tools.course.testcase", tmp_path, "nothing", "2", "--module", "p2")
     assert (done.returncode, done.stderr) == (2, "testcase: error: p2 has testcases 1 to 1 (see --help)\n")
 
 
@@ -56,7 +56,7 @@ def test_a_stale_read_is_detected_during_port_fuzzing(tmp_path: Path) -> None:
 
 def test_an_interrupted_run_stops_its_processes(tmp_path: Path) -> None:
     """The signal arrives during a fault, while all nodes are down and the clients are waiting for them."""
-    command = [sys.executable, "-m", "madkv.testing.killall", "rf=0", "--just", just_script(tmp_path, "nothing")]
+    command = [sys.executable, "-m", "tools.faults.killall", "rf=0", "--just", just_script(tmp_path, "nothing")]
     tool = subprocess.Popen(command, cwd=ROOT, env=environment(tmp_path), stdout=subprocess.PIPE, text=True)
     assert tool.stdout
     for line in tool.stdout:

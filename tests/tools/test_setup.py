@@ -83,8 +83,8 @@ def test_a_recipe_installs_what_it_needs_when_it_is_first_used(checkout: Path) -
         return done.stderr.splitlines()
 
     assert installed() == ["BOOTSTRAP recipes"]
-    assert installed("--with=bench") == ["BOOTSTRAP bench"]
-    assert installed("--with=bench") == installed() == []
+    assert installed("--with=report") == ["BOOTSTRAP report"]
+    assert installed("--with=report") == installed() == []
 
 
 def test_test_dependencies_are_installed_in_one_step(checkout: Path) -> None:
@@ -364,17 +364,17 @@ def installer(choose: Path, monkeypatch: pytest.MonkeyPatch) -> Installer:
 
 def test_sets_are_added_and_never_removed(installer: Installer) -> None:
     assert installer.need("recipes") == ".[recipes]"
-    assert installer.need("report") == ".[recipes,bench,report]"
-    assert [installer.need(name) for name in ("report", "bench", "recipes")] == ["", "", ""]
+    assert installer.need("report") == ".[recipes,report]"
+    assert [installer.need(name) for name in ("report", "recipes")] == ["", ""]
     os.utime(installer._bootstrap.ROOT / "setup.py", (1, 1))
-    assert installer.need("recipes") == ".[recipes,bench,report]"
+    assert installer.need("recipes") == ".[recipes,report]"
     assert installer.ready_meanwhile == [False, True, False]
 
 
 def test_an_installed_copy_of_the_sources_is_replaced(installer: Installer, tmp_path: Path) -> None:
-    installer.need("bench")
+    installer.need("report")
     make_files(tmp_path, INSTALLED_COPY)
-    assert installer.need("recipes") == ".[recipes,bench]"
+    assert installer.need("recipes") == ".[recipes,report]"
 
 
 def test_a_set_that_uv_has_removed_is_installed_again(installer: Installer, tmp_path: Path) -> None:
@@ -399,7 +399,7 @@ def test_a_legacy_environment_keeps_its_sets(installer: Installer) -> None:
     installer.need("recipes")
     ready = installer._bootstrap.READY
     ready.write_text("".join(ready.read_text().splitlines(keepends=True)[:3]))
-    assert installer.need("recipes") == ".[recipes,bench,report,site,dev]"
+    assert installer.need("recipes") == ".[recipes,report,site,dev]"
 
 
 @pytest.mark.parametrize(
