@@ -1,8 +1,6 @@
 """A program that writes and reads its keys until its standard input closes, and then prints its figures as JSON.
 
-    bystander.py ADDRESS CA CERTIFICATE KEY_FILE KEY...
-
-It imports only MadKV's client, so that it also runs with a released version.
+python -m tools.faults.bystander ADDRESS CA CERTIFICATE KEY_FILE KEY...
 """
 
 import json

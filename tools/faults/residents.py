@@ -2,9 +2,9 @@
 
     python -m tools.faults.residents ADDRESS NUMBER DIRECTORY
 
-It imports from MadKV only what 0.3.0 has too. It answers each line on stdin with a line, once every workload has made
-progress. After `hold`, it keeps a lock on each side. After `stop`, it checks the final state, writes its history into
-DIRECTORY, and prints its counts as JSON. It exits with a traceback at any error other than OutcomeUnknown.
+It answers each line on stdin with a line, once every workload has made progress. After `hold`, it keeps a lock on each
+side. After `stop`, it checks the final state, writes its history into DIRECTORY, and prints its counts as JSON. It
+exits with a traceback at any error other than OutcomeUnknown.
 """
 
 import json
@@ -22,7 +22,6 @@ from itertools import count, cycle
 from pathlib import Path
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.core.failover import Failover
 from madkv.errors import OutcomeUnknown
 from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, counted, run_teller, scanned_total, use_resource
 from tools.linearizability.history import Kind, Operation, write_history
@@ -193,25 +192,6 @@ def _wait_until(holds: Callable[[], bool]) -> None:
 def _exit_with_traceback(event: threading.ExceptHookArgs) -> None:
     traceback.print_exception(event.exc_value)
     os._exit(1)
-
-
-def survive_known_error() -> None:
-    """Retry where 0.3.0 raises RuntimeError if the map changes while a call stalls, and say so.
-
-    The manual lists that error. A stalled host provokes it in any call, including one that releases a lock.
-    """
-    abandon_stalled = Failover._abandon_stalled
-
-    def retrying(failover: Failover) -> None:
-        try:
-            abandon_stalled(failover)
-        except RuntimeError as error:
-            if "dictionary changed size" not in str(error):
-                raise
-            print(f"Known error of 0.3.0, retried: {error}", file=sys.stderr)
-            retrying(failover)
-
-    Failover._abandon_stalled = retrying  # type: ignore[assignment,method-assign]
 
 
 def main(address: str, number: str, directory: str) -> None:
