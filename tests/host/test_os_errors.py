@@ -1,7 +1,8 @@
-"""Errors for full disks, and for files owned by another user, as after starting a daemon as root."""
+"""Errors for full disks, for ports in use, and for files owned by another user, as after starting a daemon as root."""
 
 import os
 import resource
+import socket
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -11,7 +12,7 @@ import pytest
 from twisted.python.usage import UsageError
 
 from madkv.errors import MadKVError
-from madkv.host.os_errors import explain
+from madkv.host.os_errors import UNKNOWN, explain, holder_of_port
 from madkv.node.logs import check_log_options
 from madkv.operate.backups.backup_file import BackupWriter
 from madkv.storage.directory.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, READERS_FILE
@@ -111,3 +112,13 @@ def test_a_backup_without_space_names_the_file(tmp_path: Path) -> None:
             resource.setrlimit(resource.RLIMIT_FSIZE, before)
     assert explain(failed.value) == f"{path}: File too large"
     assert list(tmp_path.iterdir()) == []
+
+
+def test_the_process_that_listens_on_a_port_is_named() -> None:
+    need_linux("the owners of sockets")
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        port = listener.getsockname()[1]
+        assert holder_of_port(port) == UNKNOWN
+        listener.listen()
+        assert holder_of_port(port).startswith(f"process {os.getpid()} (")
