@@ -67,7 +67,10 @@ class Progress:
 
 
 class _ProgressLine:
-    """The last line of the terminal, which is redrawn in place."""
+    """The last line of the terminal, which is redrawn in place.
+
+    tqdm would replace only the redrawing, and it shows nothing on a terminal that reports no size.
+    """
 
     def __init__(self) -> None:
         self._drawn_at: float | None = None

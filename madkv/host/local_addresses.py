@@ -33,7 +33,10 @@ def is_local(ip: str) -> bool:
 
 
 def interface_addresses() -> list[str]:
-    """Return the IPv4 addresses of this machine's interfaces, except loopback. Empty on systems other than Linux."""
+    """Return the IPv4 addresses of this machine's interfaces, except loopback. Empty on systems other than Linux.
+
+    `psutil.net_if_addrs` would need a netlink socket, which the systemd units forbid.
+    """
     if sys.platform != "linux":
         return []
     import fcntl  # commands that run on Windows import this module

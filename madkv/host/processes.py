@@ -1,7 +1,8 @@
 """Finds and stops node processes, for `madkv cluster` and for the children of `madkv start`.
 
 A node is found by the data directory on its command line. This avoids pid files, which can go stale, and finds a node
-even if the command that started it was killed immediately afterwards.
+even if the command that started it was killed immediately afterwards. psutil would save no lines here, and every
+`madkv cluster` command would wait for its import.
 """
 
 import os

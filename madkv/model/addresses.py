@@ -1,4 +1,7 @@
-"""Parses and formats network addresses of the form HOST:PORT. No I/O."""
+"""Parses and formats network addresses of the form HOST:PORT. No I/O.
+
+`urlsplit` would slow down the line client's start, change the case of hosts, and accept user names and paths.
+"""
 
 from collections.abc import Mapping
 

@@ -1,4 +1,7 @@
-"""Input from a terminal: line editing, history, and long lines."""
+"""Input from a terminal: line editing, history, and long lines.
+
+readline does the editing, because importing prompt_toolkit would double the time until the first prompt.
+"""
 
 import contextlib
 import os
