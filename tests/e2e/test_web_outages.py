@@ -1,7 +1,4 @@
-"""Django with `ignore_outages` and Flask-Limiter with `swallow_errors`, under gunicorn, while their store fails.
-
-`./justw bench::gateway-limiter outage=60 kills=20` measures the latency of their backends.
-"""
+"""Django with `ignore_outages` and Flask-Limiter with `swallow_errors`, under gunicorn, while their store fails."""
 
 import re
 import threading

@@ -45,13 +45,12 @@ def test_a_listing_shows_the_recipes_of_the_course(module):
     assert listed(just(*module.split())) >= set(COURSE_RECIPES[module].split())
 
 
-def test_a_hidden_recipe_is_a_helper_or_is_in_the_manual():
+def test_a_hidden_recipe_is_a_helper():
     top = json.loads(just("--dump", "--dump-format", "json"))
     recipes = [recipe for module in (top, *top["modules"].values()) for recipe in module["recipes"].values()]
     # Old versions of `just` report only the attribute.
     hidden = [each for each in recipes if each["private"] or "private" in each["attributes"]]
-    manual = (ROOT / "docs/internals/testing.md").read_text()
-    assert {each["name"] for each in hidden if f"bench::{each['name']}" not in manual} == {"default", "_test"}
+    assert {each["name"] for each in hidden} == {"default", "_test"}
 
 
 @pytest.mark.parametrize(("module", "names"), [("", {"sim"}), ("sim", {"lab", "tour", "exercise"})])

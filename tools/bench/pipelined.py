@@ -2,8 +2,7 @@
 
 `tools.bench.pipelined madkv MANAGERS` uses TwistedClient; `tools.bench.pipelined etcd HOST:PORT` uses an
 etcd client on a minimal gRPC implementation (`peers/http2.py`). Both share the same load loop and Twisted's select()
-reactor. Its timeouts have microsecond resolution; the millisecond resolution of the other reactors is too coarse for an
-open loop.
+reactor.
 """
 
 import argparse
@@ -95,7 +94,7 @@ async def measure(reactor: Any, options: argparse.Namespace) -> Figures:
     random = Random(options.seed)
     table = bytes(VALUE_CHARACTERS[octet % len(VALUE_CHARACTERS)] for octet in range(256))
     values = [random.randbytes(options.size).translate(table) for _ in range(16)]
-    count = options.keys or keys_stored(options.size)
+    count = keys_stored(options.size)
     target = target_of(options.target, reactor, options.address)
     await target.connect()
     await load_records(target, count, values)
@@ -118,8 +117,7 @@ async def measure(reactor: Any, options: argparse.Namespace) -> Figures:
     pipeline = Pipeline(reactor, write if options.kind == "write" else read, options.in_flight)
     cpu_started = time.process_time()
     servers_cpu_started = cpu_of(options.server)
-    running = pipeline.open(options.rate, options.seconds) if options.rate else pipeline.closed(options.seconds)
-    figures = await running
+    figures = await pipeline.closed(options.seconds)
     cpu_us = (time.process_time() - cpu_started) / max(1, figures["calls"]) * 1e6
     servers_cpu_us = (cpu_of(options.server) - servers_cpu_started) / max(1, figures["calls"]) * 1e6
     if not figures["unfinished"]:
@@ -135,17 +133,15 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("address", help="managers of MadKV, or a member of etcd")
     parser.add_argument("--kind", choices=KINDS, default="write", help="(default: %(default)s)")
     parser.add_argument("--size", type=whole, default=1024, help="value size in bytes (default: %(default)s)")
-    parser.add_argument("--keys", type=whole, help="number of records (default: depends on the size)")
     parser.add_argument("--in-flight", type=whole, default=64, help="concurrent calls (default: %(default)s)")
-    parser.add_argument("--rate", type=float, default=0, help="calls per second, 0 for a closed loop (the default)")
     parser.add_argument("--seconds", type=float, default=20, help="duration (default: %(default)s)")
     parser.add_argument("--seed", type=whole, default=1, help="(default: %(default)s)")
     parser.add_argument("--server", type=whole, action="append", default=[], help="a process whose CPU time counts")
     options = parser.parse_args(argv)
     if not (1 <= options.in_flight <= IN_FLIGHT_MAX and 1 <= options.size <= SIZE_MAX):
         parser.error(f"in-flight must be 1 to {IN_FLIGHT_MAX}, size 1 to {SIZE_MAX}")
-    if options.rate < 0 or options.seconds <= 0:
-        parser.error("rate must not be negative, and seconds must be positive")
+    if options.seconds <= 0:
+        parser.error("seconds must be positive")
     return options
 
 
