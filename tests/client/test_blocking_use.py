@@ -21,6 +21,7 @@ from madkv.client import blocking
 from madkv.client.__main__ import _Client
 from madkv.client.blocking import BlockingClient, background, process_state
 from madkv.client.blocking.transactions import BlockingTransaction
+from madkv.client.connector import plain
 from madkv.client.core import inflight, retry
 from madkv.client.io import event_loop
 from madkv.errors import (
@@ -510,7 +511,7 @@ def test_a_lock_accepts_no_keys_in_a_forked_child_or_after_its_client_is_closed(
 
 def test_an_error_of_one_of_several_coroutines_is_raised() -> None:
     """Another coroutine has just been woken, and is cancelled before it resumes."""
-    loop = event_loop.Loop(blocking.plain)
+    loop = event_loop.Loop(plain)
     one, other = loop.waiter(), loop.waiter()
 
     async def fail() -> None:
@@ -602,7 +603,7 @@ def test_another_thread_gives_up_the_wait_for_a_lock(server: ServerProcess) -> N
 @pytest.mark.parametrize("is_from_outside", [False, True])
 def test_an_error_does_not_stop_other_timers(is_from_outside: bool) -> None:
     """The renewal thread survives an error, such as one raised by the user's notice callback."""
-    loop = event_loop.Loop(blocking.plain)
+    loop = event_loop.Loop(plain)
     waiter = loop.waiter()
     soon = background.Waker(loop).submit if is_from_outside else loop.soon
 

@@ -85,7 +85,7 @@ OPENING = """
 from pathlib import Path
 from madkv.errors import MadKVError
 from madkv.raft.configuration import Configuration
-from madkv.storage.directory.directory import Directory
+from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
 
 try:
