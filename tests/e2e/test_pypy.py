@@ -107,10 +107,13 @@ def test_sighup_reloads_the_certificates_without_interrupting_the_store(store: S
 
 def test_the_gateway_serves_redis_clients(store: Store, tmp_path: Path) -> None:
     program = PYPY, "-m", "madkv.cli"
+    (tmp_path / "password").write_text("sesame")
+    options = "--prefix", "redis/", "--password-file", str(tmp_path / "password")
     with (
-        running_gateway(store.address, tmp_path / "gateway.log", "--prefix", "redis/", program=program) as gateway,
+        running_gateway(store.address, tmp_path / "gateway.log", *options, program=program) as gateway,
         RespClient(gateway.port) as client,
     ):
+        assert client("AUTH", "sesame") == "OK"
         assert client("SET", "visits", 41) == "OK"
         assert client("INCR", "visits") == 42
 
