@@ -122,7 +122,7 @@ def test_only_the_subscriber_that_does_not_read_is_disconnected(gateway, gateway
             assert messages(subscriber, 4) == [message] * 4
             list(running)
         assert call("pubsub", "numsub", "c") == [b"c", 1] and len(until_closed(idle)) < 4 * rounds
-    assert "disconnected a subscriber that does not read" in gateway_log.read_text()
+    wait_until(lambda: "disconnected a subscriber that does not read" in gateway_log.read_text())
 
 
 @pytest.mark.gate
@@ -139,6 +139,7 @@ def test_an_outage_disconnects_subscribers_and_the_next_subscribe_works(backend,
                 backend.signal(signal.SIGCONT)
         with RespClient(server.port) as call:
             wait_until(lambda: call("get", "k") is None)
+            wait_until(lambda: "disconnected all subscribers" in (tmp_path / "log").read_text())
             with subscribed(server.port) as third:
                 assert call("publish", "c", 1) == 1 and messages(third, 1) == [b"1"]
     assert "disconnected all subscribers" in (log := (tmp_path / "log").read_text()) and "Traceback" not in log
@@ -158,8 +159,8 @@ def test_messages_need_the_rights_to_the_first_prefix(tmp_path):
             assert call("auth", "open sesame") == "OK"
             for command in ["subscribe", "c"], ["publish", "c", 1], ["psubscribe", "*"], ["set", "k", 1]:
                 assert call(*command).text.startswith("NOPERM")
-    log = (tmp_path / "log").read_text()
-    assert "PUBLISH 'c' failed: NOPERM" in log and "SET 'k' failed: NOPERM" in log
+            wait_until(lambda: "SET 'k' failed: NOPERM" in (tmp_path / "log").read_text())
+    assert "PUBLISH 'c' failed: NOPERM" in (tmp_path / "log").read_text()
 
 
 @pytest.mark.slow

@@ -44,6 +44,7 @@ def test_only_connections_beyond_the_limit_are_closed() -> None:
         for connection in connections:
             connection.send(codec.request(2, codec.GET, field(b"key", b"k")))
             assert connection.box() == {b"_answer": b"2"}
+        server.wait_for("refused a connection")
         lines = [line for line in server.output.splitlines() if "refused a connection" in line]
         seconds = {line[: len("2000-01-01T00:00:00")] for line in lines}
         assert 0 < len(lines) <= len(seconds) + 1, lines
@@ -98,7 +99,7 @@ def test_memory_stays_bounded_with_many_unread_large_values() -> None:
             connection.send(codec.request(1, codec.GET, field(b"key", b"large")))
         for connection in connections:
             connection.closed_by_server()  # also returns once the server starts responding
-        assert "connection buffers exceeded the memory limit" in server.output
+        server.wait_for("connection buffers exceeded the memory limit")
         assert server.memory_bytes() - before < BUFFERED_BYTES_MAX + 64 * MIB
 
 

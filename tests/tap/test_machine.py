@@ -97,7 +97,7 @@ def test_a_store_with_tls_is_prepared_in_the_run_directory_and_keeps_its_tls(twi
     assert not list(tmp_path.rglob("*.pid"))
     assert twistd("--rundir=run", "madkv-server").returncode == 0
     assert madkv("put", "colour", "green", "--dir", tmp_path / "run" / "madkv-data").returncode == 0
-    assert f"serving on {address} with TLS" in (tmp_path / "twistd.log").read_text()
+    wait_until(lambda: f"serving on {address} with TLS" in (tmp_path / "twistd.log").read_text())
 
 
 def test_one_script_starts_and_restarts_three_machines_in_turn(twistd, tmp_path):
