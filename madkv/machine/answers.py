@@ -45,6 +45,8 @@ class Answer:
     """Whether a SILENT peer is a machine that has not started its nodes yet."""
     published: tuple[Address, ...] = ()
     """The addresses that the NODE's cluster publishes for its nodes."""
+    is_too_old: bool = False
+    """Whether the NODE's version lacks the lowest format level that this version runs."""
 
 
 Answers = Mapping[Address, Answer]

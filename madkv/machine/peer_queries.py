@@ -14,6 +14,7 @@ from twisted.internet.protocol import Factory
 
 from madkv.errors import Busy, MadKVError, ProtocolError, Rejected, Removed, TLSError
 from madkv.host.os_errors import holder_of_port
+from madkv.levels import FLOOR
 from madkv.limits import UNIDENTIFIED_MAX
 from madkv.machine.answers import Answer, Peer
 from madkv.model.addresses import Address, parse_address, parse_addresses, show_address
@@ -22,7 +23,7 @@ from madkv.model.status import Status
 from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
-from madkv.status.query import read_status
+from madkv.status.query import known_level, read_status
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, TLS_REQUIRED, Box, blob
 
@@ -119,6 +120,7 @@ class Peers:
             machines=len(managers),
             partition_ports=status.get("partition_ports", 0),
             published=tuple(parse_address(at) for at in slots.values() if at),
+            is_too_old=known_level(status) < FLOOR,
         )
 
 

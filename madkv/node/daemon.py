@@ -1,12 +1,15 @@
 """A process under twistd, and the wiring for a single node that runs as its own daemon."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
 from twisted.application.service import Service
 
+from madkv.levels import FLOOR
+from madkv.model.addresses import Address, show_address
+from madkv.model.advice import too_old_to_run_beside
 from madkv.monitor.option import http_port
 from madkv.node.crash_note import CrashNote
 from madkv.node.launcher import Launcher, remove_pid_file
@@ -15,7 +18,7 @@ from madkv.node.node import Node
 from madkv.node.options import DaemonOptions, NodeOptions, Setup
 from madkv.node.process import Process
 from madkv.node.reactor import installed_reactor
-from madkv.storage.directory.directory import IDENTITY_FILE
+from madkv.storage.directory.directory import IDENTITY_FILE, WrongDirectory, read_identity
 
 START_SECONDS = 1.0
 """How long a node of a cluster must run before `twistd` returns. Its managers or peers may reject it meanwhile."""
@@ -75,12 +78,40 @@ class _CrashCheck(Service):
             self._process.watch_for_crashes(note)
 
 
-def daemon(options: NodeOptions, setup: Setup, create: Callable[[Process], Node[Any]]) -> Process:
-    """Return the process for a single node under twistd. `create` returns the node that `setup` describes."""
+class _VersionCheck(Service):
+    """Refuses to start a daemon that its peers would shut out, while its first write would end the way back."""
+
+    def __init__(self, process: Process, directory: Path, others: Sequence[Address]) -> None:
+        self._process, self._directory, self._others = process, directory, others
+
+    def startService(self) -> None:
+        super().startService()
+        try:
+            identity = read_identity(self._directory)
+        except WrongDirectory:  # The directory is new, or else the node reports its fault.
+            return
+        if identity.layout >= FLOOR:
+            return
+        from madkv.status.query import ask_statuses, known_level  # Other starts need no client.
+
+        addresses = [show_address(each) for each in self._others]
+        for address, status in zip(addresses, ask_statuses(addresses, self._process.tls_files), strict=True):
+            if isinstance(status, dict) and status.get("cluster") == identity.cluster and known_level(status) < FLOOR:
+                self._process.refuse(too_old_to_run_beside(address))
+
+
+def daemon(
+    options: NodeOptions, setup: Setup, create: Callable[[Process], Node[Any]], others: Sequence[Address] = ()
+) -> Process:
+    """Return the process for a single node under twistd. `create` returns the node that `setup` describes.
+
+    `others` are the client addresses of the nodes of other groups that it names.
+    """
     process = Daemon(options, setup.node)
     process.report_start(0 if setup.p2p_port is None else START_SECONDS)
     node = create(process)
     if setup.p2p_port is not None:  # Otherwise the server is in memory.
+        _VersionCheck(process, setup.backer, others).setServiceParent(process)
         _CrashCheck(process, setup.backer).setServiceParent(process)
     process.host([node], options["tls"])
     if options["http"] is not None:

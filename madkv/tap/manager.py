@@ -62,4 +62,5 @@ class Options(NodeOptions):
 def makeService(options: Options) -> IService:
     """Return the manager process that the options describe, without opening any file or port."""
     setup, settings = options["setup"], options["settings"]
-    return daemon(options, setup, partial(Manager, setup, settings=settings, joins=None, observer=None, ca=None))
+    create = partial(Manager, setup, settings=settings, joins=None, observer=None, ca=None)
+    return daemon(options, setup, create, list(settings.addresses.values()))

@@ -99,4 +99,5 @@ def makeService(options: Options) -> IService:
     setup = options["setup"]
     if options["in-memory"]:
         return daemon(options, setup, partial(ServerInMemory, setup))
-    return daemon(options, setup, partial(ClusteredServer, setup, managers=options["managers"], may_begin_serving=None))
+    managers = options["managers"]
+    return daemon(options, setup, partial(ClusteredServer, setup, managers=managers, may_begin_serving=None), managers)

@@ -134,7 +134,7 @@ class PeerEvents(Protocol):
         """Handle a message to this member. Messages are ordered per connection."""
 
     def format_level(self) -> int:
-        """Return the group's format level."""
+        """Return the format level that peers must know."""
 
     def hello_fields(self) -> bytes:
         """Return additional fields for the PeerHello response."""
@@ -316,30 +316,19 @@ class Link:
             self._hints = [*(each for each in self._hints if each != address), address][-HINTS_MAX:]
 
     async def known_level(self) -> int:
-        """Return the highest format level that the peer supports. Raises MadKVError.
-
-        This uses a separate connection, because the first release closes any connection that sends this command.
-        """
-        if self.protocol is None or self._found is None:
-            # While the link is down, another node may have taken over the peer's address, and would answer instead.
+        """Return the highest format level that the peer supports. Raises MadKVError."""
+        if self.protocol is None:
             raise MadKVError("there is no connection to it")
         try:
-            protocol = await self._dial(self._found, partial(RPCClientProtocol, self._reactor, PEER_HELLO_SECONDS_MAX))
-            try:
-                request = protocol.call(codec.KNOWN_LEVEL, codec.fields(group=self._links.group))
-                return take_answer_integer(await request, b"level")
-            finally:
-                await protocol.abort()
-        except UnknownCommand:
-            return 1
+            return take_answer_integer(await self.protocol.call(codec.KNOWN_LEVEL, b""), b"level")
         except CONNECTION_ERRORS as error:
             raise MadKVError(str(error)) from None
 
     async def request_dial_back(self) -> str | None:
         """Ask the connected peer to connect to this machine's advertised address.
 
-        Return why it has not reached this process there: empty if it has, and None if it cannot try, as in an earlier
-        version. Raises MadKVError and CONNECTION_ERRORS.
+        Return why it has not reached this process there: empty if it has, and None if it cannot try.
+        Raises MadKVError and CONNECTION_ERRORS.
         """
         assert self.protocol is not None
         response = await self.protocol.call(codec.KNOWN_LEVEL, codec.fields(dial_back=True))
@@ -380,6 +369,8 @@ class Link:
         except (Rejected, VersionMismatch) as error:
             self._backoff.seconds = RETRY_SECONDS_MAX
             why = f"{self._peer} refuses this replica: {error}"
+            if isinstance(error, VersionMismatch):
+                why += ". Upgrade it"
             if isinstance(error, Removed):
                 self._links.events.removed(why)
             elif isinstance(error, Rejected) and address == self._address and not self._was_found:

@@ -62,7 +62,6 @@ from madkv.rpc.protocol import FLUSH_BYTES, BoxProtocol
 from madkv.storage.snapshot import CHUNK_BYTES
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, blob_of_parts, field
-from madkv.wire.features import MACHINES_LEVEL
 from madkv.wire.peer import Encoder
 
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
@@ -167,10 +166,7 @@ class PeerLinks:
         return fields + self._machine_fields()
 
     def _machine_fields(self) -> bytes:
-        """Encode a machine's address and incarnation. Older versions ignore them.
-
-        They cannot depend on the format level, which a restarted replica may only learn once it has found its peers.
-        """
+        """Encode a machine's address and incarnation."""
         address = codec.fields(address=self.advertised and show_address(self.advertised))
         return address + self.incarnation.fields(self._reactor.seconds())
 
@@ -189,12 +185,8 @@ class PeerLinks:
         return codec.fields(disk=self.member.disk, rival=where, is_older=rival.started < newcomer.started)
 
     def hello_response(self) -> bytes:
-        """Encode the PeerHello response. If machines can join the group, it lists the other replicas' addresses."""
+        """Encode the PeerHello response. It lists the other replicas' addresses."""
         fields = field(b"disk", self.member.disk) + self._machine_fields()
-        # The list is needed only if machines can join. After a restart, the format level is unknown until the log has
-        # been replayed, so a peer that is not on the command line also counts as evidence of that.
-        if self.events.format_level() < MACHINES_LEVEL and self._links.keys() <= self._addresses.keys():
-            return fields
         entries = [
             f"{replica}={show_address(each)}" for replica, link in self._links.items() for each in link.addresses
         ]

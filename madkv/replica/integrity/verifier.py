@@ -26,7 +26,7 @@ from madkv.storage.snapshot import PAIRS, SESSIONS
 from madkv.storage.sums import STEP_BYTES, STEP_RECORDS, Audit
 
 UPGRADE_POLL_SECONDS = 3.0
-"""How often a store without sums checks whether its format level allows them."""
+"""How long a store without sums waits before each attempt to compute them."""
 
 T = TypeVar("T")
 

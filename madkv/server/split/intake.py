@@ -17,8 +17,7 @@ from madkv.state.operations import Ingest
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import Box
-from madkv.wire.features import RESUMED_COPY_LEVEL, SPREAD_LEVEL
-from madkv.wire.handover import NUMBER, UNLEASE, WIPE
+from madkv.wire.handover import NUMBER, WIPE
 
 SPARE_BYTES_MIN = 32 * MIB
 """The target takes no pairs with less spare space than this. Other partitions on its disks need the rest."""
@@ -45,18 +44,16 @@ class Intake:
         replica, fsm = self._replica, self._fsm
         if not replica.leads:
             raise replica.not_leader()
-        if fsm.level < SPREAD_LEVEL or not fsm.ownership.epoch:
+        if not fsm.ownership.epoch:
             raise Busy("the new partition is starting")
         if b"epoch" not in box:
-            return codec.fields(numbered=fsm.level >= RESUMED_COPY_LEVEL or None)
+            return codec.fields(numbered=True)  # 0.11.0 reads this
         try:
             operation = Ingest(codec.take_integer(box, b"epoch"), codec.take_blob(box, b"records"))
         except ValueError as error:
             raise InvalidArgument(str(error)) from None
         replica.space.refresh()
         kinds = {record.kind for record in operation.records}
-        if fsm.level < RESUMED_COPY_LEVEL and kinds & {NUMBER, UNLEASE}:
-            raise Busy(f"numbered batches need format level {RESUMED_COPY_LEVEL}")
         is_wipe = kinds - {NUMBER} == {WIPE}
         if replica.space.group_spare_bytes() < SPARE_BYTES_MIN and not is_wipe:
             raise OutOfSpace("the machines of the new partition lack disk space")

@@ -34,7 +34,7 @@ class Copy:
     """The pairs from `cursor` on, the `changed` keys before it, and the leases. Call `close` at the end."""
 
     def __init__(self, fsm: StateMachine, pairs: Any, moving: KeyRange, identifier: int) -> None:
-        """`identifier` is the epoch of the first attempt, or 0 if the target knows no numbered batches."""
+        """`identifier` is the epoch of the first attempt."""
         self._fsm, self._pairs, self.moving, self.identifier = fsm, pairs, moving, identifier
         self.wipe_from: bytes | None = b""
         """Where the wipe of the target goes on; None once it is complete."""
@@ -63,7 +63,7 @@ class Copy:
     def next_batch(self) -> bytes:
         """Return the batch to send; empty if there is none. It stays the same until `acknowledged`."""
         if not self._batch and self.unsent:
-            head = Record(NUMBER, numbers=(self.identifier, self._number, 0)).encode() if self.identifier else b""
+            head = Record(NUMBER, numbers=(self.identifier, self._number, 0)).encode()
             self._batch = head + b"".join(_batch(self.unsent.popleft() for _ in range(len(self.unsent))))
         return self._batch
 
@@ -136,7 +136,7 @@ class Copy:
         """
         for _, lease in self._fsm.leases.granted():
             if not lease.home:
-                return "a lease has not been renewed since `madkv finish-upgrade`"
+                return "a lease has not been renewed since the upgrade"
             moves = lease.home in self.moving
             for key in lease.keys:
                 if (key in self.moving) != moves:

@@ -44,7 +44,6 @@ from madkv.state.state_machine import StateMachine
 from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import Box
-from madkv.wire.features import SPREAD_LEVEL
 from madkv.wire.handover import WIPE, Record
 
 WAIT_SECONDS_MAX, POLL_SECONDS = 3.0, 0.005
@@ -109,9 +108,7 @@ class Splitter:
         """As the leader, do what the managers' latest response asks for."""
         self._assignment, self._answered_at = assignment, self._clock.seconds()
         self._granted = assignment.attempt or self._granted
-        if assignment.split and self._fsm.level < SPREAD_LEVEL:
-            self._waits_for = "its format level is too low: run `madkv finish-upgrade`"
-        elif self._running.called and (assignment.split or self._fsm.is_split or self._copy):
+        if self._running.called and (assignment.split or self._fsm.is_split or self._copy):
             self._running = Deferred.fromCoroutine(self._run(assignment))
 
     async def _run(self, assignment: Assignment) -> None:
@@ -126,10 +123,10 @@ class Splitter:
             elif not assignment.split:
                 self._waits_for = ""
             elif assignment.target and self._clock.seconds() >= self._retry_at:
-                target, is_numbered = await self._connect(assignment)
+                target = await self._connect(assignment)
                 target.prioritise(Priority.JOB)
                 with target:
-                    await self._attempt(target, assignment, is_numbered=is_numbered)
+                    await self._attempt(target, assignment)
         except (*CONNECTION_ERRORS, MadKVError) as error:
             self._waits_for, self._retry_at = str(error), self._clock.seconds() + RETRY_SECONDS
             if self._fsm.ownership.ranges != self._assignment.ownership.ranges:
@@ -144,15 +141,15 @@ class Splitter:
 
     # --- An attempt ---------------------------------------------------------------------------------------------------
 
-    async def _attempt(self, target: RPCClientProtocol, assignment: Assignment, *, is_numbered: bool) -> None:
+    async def _attempt(self, target: RPCClientProtocol, assignment: Assignment) -> None:
         fsm, seconds, group = self._fsm, self._clock.seconds, self._host.group
         moving = KeyRange(assignment.split, assignment.ownership.end)
         # If anything has changed since this assignment, `target` may no longer be the target. The request then fails.
         epoch = await self._raise_epoch(assignment.ownership.epoch)
         copy, self._waits_for = self._copy, ""
-        if copy is None or copy.moving != moving or not (copy.identifier and is_numbered):
+        if copy is None or copy.moving != moving:
             self._discard_copy()
-            copy = self._copy = Copy(fsm, self._host.pairs, moving, epoch if is_numbered else 0)
+            copy = self._copy = Copy(fsm, self._host.pairs, moving, epoch)
             self.log.info("{group} copies keys to its new partition, in epoch {epoch}", group=group, epoch=epoch)
         send = partial(self._send, target, epoch, copy)
         copy.withdraw_handover()
@@ -276,13 +273,14 @@ class Splitter:
             copy.acknowledged()
         return response
 
-    async def _connect(self, assignment: Assignment) -> tuple[RPCClientProtocol, bool]:
-        """Return a connection to the target's leader, and whether that takes numbered batches. Raises Busy."""
+    async def _connect(self, assignment: Assignment) -> RPCClientProtocol:
+        """Return a connection to the target's leader. Raises Busy."""
         for place, address in assignment.target.items():
             with suppress(*CONNECTION_ERRORS, MadKVError):
                 target = await connect_to(self._node, NodeId(*place), address, WAIT_SECONDS_MAX)
                 try:
-                    return target, b"numbered" in await target.call(codec.INGEST, b"")
+                    await target.call(codec.INGEST, b"")
+                    return target
                 except Exception:  # including cancellation
                     target.abort()
                     raise

@@ -29,7 +29,7 @@ from madkv.errors import MadKVError
 from madkv.host.os_errors import holder_of_lock, reason
 from madkv.host.small_files import read_text
 from madkv.host.sync import sync
-from madkv.levels import LATEST
+from madkv.levels import FLOOR, LATEST
 from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.storage.files import NETWORK_FILE_SYSTEMS, choose_nocow, file_system, is_disk_full, is_locked, keep_checksums
 from madkv.storage.spare import refill_spare, write_with_spare
@@ -64,7 +64,7 @@ class Identity:
     cluster: str
     node: str
     disk: bytes
-    layout: int = 1
+    layout: int = FLOOR
     has_tls: bool = attrs.field(default=False, eq=False)
     """Whether the node last ran as a separate daemon with TLS. A machine's record says that for its nodes."""
 
