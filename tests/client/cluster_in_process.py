@@ -23,7 +23,6 @@ from madkv.client.aio import AsyncClient
 from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Busy, Interrupted, MadKVError, NotLeader
-from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
 from madkv.model.addresses import Address, parse_address, show_address
 from madkv.model.partitions import PartitionMap
@@ -33,7 +32,7 @@ from madkv.replica.proposals import Callback
 from madkv.server.expirer import Expirer
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.watches import Watches
-from madkv.state.operations import AssignRanges, CloseSession, OpenSession, Operation, RaiseLevel
+from madkv.state.operations import AssignRanges, CloseSession, OpenSession, Operation
 from madkv.wire.writes import PUT, single
 from tests.client.coroutines import finished
 from tests.client.proxy import Proxy, always_pass
@@ -156,7 +155,6 @@ class Group:
         self.sessions_opened = self.sessions_closed = 0
         alone = Alone(network)
         self.fsm, self.replica, self.pairs = alone.fsm, alone.replica, alone.pairs
-        self.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
         self.watches = Watches(network, self.replica, [CLUSTER.encode(), b"s%d" % partition])
         shared = {"watches": self.watches, "lock_waits": LockWaits(network, self.fsm)}
         self.servers: list[Listening] = []

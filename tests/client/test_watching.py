@@ -153,7 +153,7 @@ async def test_invalid_and_unsupported_watches_fail(face: str) -> None:
         for server in cluster.groups[0].servers:
             server.factory.buildProtocol = old_server(server.factory.buildProtocol)
         error = await failure_of(Watcher(store).next())
-        assert isinstance(error, Rejected) and "too old for watches" in str(error)
+        assert isinstance(error, Rejected) and "without this call: upgrade it" in str(error)
 
 
 def old_server(build: Callable[[Any], Any]) -> Callable[[Any], Any]:

@@ -315,3 +315,29 @@ def test_a_waiting_machine_names_a_peer_that_refuses_it_rather_than_a_silent_one
     request = Request(OWN, OWN, peers=(OWN, *others), insecure=True)
     why = decide(request, DIRECTORIES[directory], answers, "").why
     assert why.startswith("kv2:1 is unreachable") and "another CA" in why
+
+
+@pytest.mark.parametrize(
+    ("directory", "is_old", "answer", "is_refused"),
+    [
+        ("joined", True, "ours", True),
+        ("joined", True, "leaderless", True),
+        ("joined", True, "foreign", False),
+        ("joined", False, "ours", False),  # The way back is closed already, so the peer must be upgraded.
+        ("empty", False, "ours", True),
+    ],
+)
+def test_a_machine_does_not_start_beside_a_version_that_would_shut_it_out(
+    directory: str, is_old: bool, answer: str, is_refused: bool
+) -> None:
+    def refusal(is_too_old: bool) -> str:
+        local = attrs.evolve(DIRECTORIES[directory], is_old=is_old)
+        answers = {PEER: attrs.evolve(ANSWERS[answer], is_too_old=is_too_old)}
+        try:
+            decide(Request(OWN, OWN, "kv1", join=(PEER,)), local, answers)
+        except Rejected as error:
+            return str(error)
+        return ""
+
+    assert refusal(is_too_old=True).startswith("kv2:1 runs MadKV 0.6.0 or older") == is_refused
+    assert "0.6.0" not in refusal(is_too_old=False)

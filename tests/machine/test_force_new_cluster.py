@@ -11,6 +11,7 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Rejected
+from madkv.levels import LATEST
 from madkv.machine import force_new_cluster as module
 from madkv.machine.force_new_cluster import ALONE, force_new_cluster
 from madkv.model.partitions import MANAGERS
@@ -110,8 +111,11 @@ def test_a_machine_that_was_still_joining_cannot_force_a_new_cluster(tmp_path: P
 @pytest.mark.gate
 @pytest.mark.parametrize("server", [[ADMITTED], [ADMITTED, FIRST]])
 @pytest.mark.parametrize("removal", [[], [REMOVE], [REMOVE, FIRST]])
-def test_a_machine_can_continue_at_any_stage_of_its_removal(tmp_path: Path, removal: Log, server: Log) -> None:
-    write_joiner(tmp_path, [JOIN, ADMITTED, *removal], server)
+@pytest.mark.parametrize("level", [4, LATEST])
+def test_a_machine_can_continue_at_any_stage_of_its_removal(
+    tmp_path: Path, removal: Log, server: Log, level: int
+) -> None:
+    write_joiner(tmp_path, [JOIN, ADMITTED, *removal], server, level)
     force_new_cluster(tmp_path, 1, JOIN.address)
     with closing(opened(tmp_path / "m.1")) as store:
         state, me = module.state_in(store), Configuration(frozenset((Member(1, store.identity.disk),)))
@@ -127,7 +131,6 @@ def test_a_machine_can_continue_at_any_stage_of_its_removal(tmp_path: Path, remo
         ([], [ADMITTED], {}, "still joining"),
         ([JOIN, ADMITTED], [], {}, "still joining"),
         ([JOIN, ADMITTED, REMOVE], [], {}, "still joining"),
-        ([JOIN, ADMITTED, REMOVE], [ADMITTED], {"level": 4}, "was removed, and at format level 4"),
         ([JOIN, ADMITTED], [ADMITTED], {"partitions": 2}, "has 1 of 2 partitions"),
     ],
 )

@@ -1,7 +1,6 @@
-"""`python -m tests.machine.unscrubbed LEVEL start ...` runs a machine that does not scrub after its start.
+"""`python -m tests.machine.unscrubbed start ...` runs a machine that does not scrub after its start.
 
 It also flushes early and keeps a short log, so a small store has its pairs in the tables, and sends snapshots.
-A new store gets the format level LEVEL.
 """
 
 import sys
@@ -13,11 +12,8 @@ from madkv.replica.integrity.scrub import PERIOD_SECONDS
 from madkv.replica.interfaces import Tuning
 
 if __name__ == "__main__":
-    level = int(sys.argv.pop(1))
     with (
         patch("madkv.replica.integrity.scrub.FIRST_SECONDS", PERIOD_SECONDS),
         patch("madkv.node.node.Tuning", partial(Tuning, flush_writes=8, log_entries_kept=4)),
-        patch("madkv.node.serving.LATEST", level),
-        patch("madkv.server.serving.LATEST", level),
     ):
         sys.exit(main())

@@ -31,7 +31,7 @@ from madkv.model.settings import Settings
 from madkv.node.options import Setup
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.proposals import Callback
-from madkv.state.operations import FillManager, Operation, RaiseLevel
+from madkv.state.operations import FillManager, Operation
 from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, field, join_blob
 from tests.memory_network import MemoryNetwork
@@ -218,10 +218,8 @@ class AddressesTest(SynchronousTestCase):
 
     new = ("10.0.0.5", 4777)
 
-    def manager(self, level: int = 2) -> Manager:
+    def manager(self) -> Manager:
         manager = Manager()
-        if level > 1:
-            assert manager.apply(RaiseLevel(level)) is None
         manager.found().register_all(0, 1)
         manager.answering = {address: place for place, address in manager.fsm.addresses.items()}
         return manager
@@ -275,11 +273,10 @@ class AddressesTest(SynchronousTestCase):
             ("s0.1", "'' is not an address; write HOST:PORT, such as 127.0.0.1:3777"),
         ):
             self.assertEqual(self.moved(manager, nodes), line)
-        self.assertEqual(self.moved(self.manager(1), "s0.1=a:1"), "changing an address needs format level 2")
 
-    def restarted(self, level: int) -> Manager:
+    def restarted(self) -> Manager:
         """Return a cluster restarted with new addresses for all machines, which the managers have in --servers."""
-        manager = self.manager(level)
+        manager = self.manager()
         elsewhere = tuple(("10.0.0.5", port) for _, port in SETTINGS.servers)
         context = attrs.evolve(manager.handlers.context, settings=attrs.evolve(SETTINGS, servers=elsewhere))
         manager.handlers = manager.factory.handlers = Handlers(context)
@@ -287,7 +284,7 @@ class AddressesTest(SynchronousTestCase):
         return manager
 
     def test_the_map_follows_new_addresses_in_servers(self) -> None:
-        manager = self.restarted(2)
+        manager = self.restarted()
         manager.register_all(0, 1)
         self.assertEqual({host for group in self.map(manager).replicas for host, _ in group}, {"10.0.0.5"})
         self.assertEqual(manager.fsm.epoch, 7)
@@ -295,24 +292,12 @@ class AddressesTest(SynchronousTestCase):
         self.assertEqual(manager.fsm.epoch, 7)
 
     def test_wrong_or_outdated_server_addresses_in_the_options_move_no_server(self) -> None:
-        manager = self.restarted(2)
+        manager = self.restarted()
         manager.answering |= {address: place for place, address in manager.fsm.addresses.items()}
         manager.register_all(0, 1)  # the servers respond at both addresses
         manager.answering = {address: place for place, address in manager.fsm.addresses.items()}
         manager.register_all(0, 1)
         self.assertEqual(manager.fsm.epoch, 1)
-
-    def test_at_level_1_the_leader_knows_the_new_addresses_and_logs_nothing(self) -> None:
-        manager = self.restarted(1)
-        refused = manager.client.call(codec.GET_MAP, b"")[b"_error_description"].decode()
-        self.assertEqual(refused, "s0.0 does not answer yet at its new address, 10.0.0.5:3777")
-        before = manager.replica.core.log.last_index
-        manager.register_all(0, 1)
-        self.assertEqual({host for group in self.map(manager).replicas for host, _ in group}, {"10.0.0.5"})
-        self.assertEqual(manager.replica.core.log.last_index, before)
-        self.assertIsNone(manager.apply(RaiseLevel(2)))
-        manager.register_all(0)
-        self.assertEqual(manager.fsm.addresses[1, 2], ("10.0.0.5", 3782))
 
     def test_an_unreachable_leader_learns_which_replicas_are_reachable(self) -> None:
         manager = self.manager()

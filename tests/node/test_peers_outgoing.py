@@ -20,7 +20,6 @@ from madkv.node.transport.peer_link import HINTS_MAX
 from madkv.node.transport.peer_port import PeerFactory, PeerProtocol
 from madkv.raft.messages import Message
 from madkv.wire import codec
-from madkv.wire.boxes import COMMAND, Box, field
 from tests.memory_network import MemoryNetwork
 from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.peers import CLUSTER, LogCase, heartbeat, hello_fields, member
@@ -113,30 +112,17 @@ class LinksTest(LogCase):
         self.connect()
         self.assertEqual(events, [("lost", 1), ("back", 1)])
 
-    def test_a_peers_format_level_is_queried_on_a_separate_connection(self) -> None:
-        """The query uses its own connection, since the first release closes a connection on an unknown command."""
+    def test_a_peers_format_level_is_queried_on_its_link(self) -> None:
         pump = self.connect()
         asked = self.links.known_level(1)
-        self.connect()
+        pump.flush()
         self.assertEqual(self.successResultOf(asked), LATEST)
-        take = PeerProtocol.box_received
-
-        def take_as_the_first_version(protocol: PeerProtocol, box: Box) -> None:
-            take(protocol, box | {COMMAND: b"Unheard"})
-
-        self.patch(PeerProtocol, "box_received", take_as_the_first_version)
         asked = self.links.known_level(1)
-        self.connect()
-        self.assertEqual(self.successResultOf(asked), 1)
-        asked = self.links.known_level(1)
-        self.network.failOnce(Failure(ConnectionRefusedError("nobody listens")))
-        self.clock.advance(0)
-        self.assertIn("nobody listens", str(self.failureResultOf(asked, MadKVError).value))
-        self.assertEqual(self.links.connected, {1: True})
-        self.pump = pump
+        self.lose()
+        self.failureResultOf(asked, MadKVError)
 
     def test_another_node_at_a_peers_address_is_not_asked_for_its_format_level(self) -> None:
-        """The real peer may be elsewhere, and running the first release."""
+        """The real peer may be elsewhere, and running an older version."""
         self.other.group = "s1"
         self.connect()
         self.assertEqual(self.links.connected, {1: False})
@@ -148,7 +134,7 @@ class LinksTest(LogCase):
         self.failureResultOf(self.links.known_level(1), MadKVError)
 
     def test_peer_hello_carries_the_format_level(self) -> None:
-        """The first release then refuses the connection with a message that names both versions."""
+        """An older version then refuses the connection with a message that names both versions."""
         self.events.level = LATEST + 1
         self.connect()
         refusal = f"knows format levels up to {LATEST}, the other one is at level {LATEST + 1}"
@@ -259,7 +245,6 @@ class LinksTest(LogCase):
 
     def test_a_peer_advertises_the_other_replicas(self) -> None:
         """The managers may know only client ports. A loopback address refers to the reporting peer's host."""
-        self.assertEqual(self.other.hello_response(), field(b"disk", member(1).disk), "as in older versions")
         self.other.expect(2, ("10.0.0.2", 1002))
         self.other.expect(3, ("127.0.0.1", 1003))
         self.other.expect(4)

@@ -183,9 +183,6 @@ def test_a_refused_store_is_not_changed_and_a_plain_restore_only_advises(
     with Cluster.local(tmp_path / "daemons", 1, 1, 1) as daemons:
         assert "only a store whose nodes all run in `madkv start`" in refusal(daemons.address)
     with StoreProcess(tmp_path / "store") as store:
-        with monkeypatch.context() as patch:
-            patch.setattr(spread, "levels_of", lambda statuses: {"s0": 5})
-            assert "needs format level 6" in refusal(store.address)
         monkeypatch.setattr(layout, "_room", lambda statuses: {"kv0": 62 * MIB, "kv1": 60 * MIB})
         assert "will not fit: they need about 148.0 MiB for 2 copies" in refusal(store.address)
         assert restore(backup, store.address) == DONE and starts_at(store.address) == [b""]

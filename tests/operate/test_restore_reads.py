@@ -11,7 +11,7 @@ from madkv.model.ranges import KeyRange
 from madkv.operate.backups.backup_file import BackupPoint, BackupWriter, verify
 from madkv.operate.backups.restore import _may_refuse_ttls
 
-ROOMY = {"level": 5, "expiring_keys_max": 2}
+ROOMY = {"expiring_keys_max": 2}
 
 
 @pytest.mark.parametrize(
@@ -20,7 +20,6 @@ ROOMY = {"level": 5, "expiring_keys_max": 2}
         (ROOMY, 1000, False),
         (ROOMY, 1000 * EXPIRY_SECONDS_MAX + 1, True),
         (ROOMY | {"expiring_keys_max": 1}, 1000, True),
-        (ROOMY | {"level": 4}, 1000, True),
         (None, 1000, True),
     ],
 )

@@ -311,7 +311,7 @@ def test_reissuing_certificates_widens_no_rights(manager, machine, tmp_path):
 
 @pytest.mark.parametrize("has_own_ca", [True, False])
 def test_a_new_store_with_tls_begins_closed(has_own_ca, manager):
-    first = RightsKeeper(manager.replica, manager.fsm, manager.require_level, True, has_own_ca).initial()
+    first = RightsKeeper(manager.replica, manager.fsm, True, has_own_ca).initial()
     assert first == SetRights(Table(1, is_closed=True, lists_keys=has_own_ca))
 
 

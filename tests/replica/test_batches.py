@@ -1,12 +1,11 @@
-"""Batching: from format level 2 on, queued writes share a log entry."""
+"""Batching: queued writes share a log entry."""
 
 from typing import Any
 
 from madkv.errors import Interrupted, NotLeader, StaleCall, UnknownSession
-from madkv.levels import LATEST
 from madkv.limits import ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX, MIB
 from madkv.raft.messages import EntryKind
-from madkv.state.operations import OpenSession, RaiseLevel, Settle, WriteBatch, decode
+from madkv.state.operations import OpenSession, Settle, WriteBatch, decode
 from madkv.wire.transactions import (
     Change,
     ReadSet,
@@ -27,11 +26,9 @@ def puts(session: int, first: int, *keys: bytes, value: bytes = b"v") -> Writes:
 class BatchesTest(ReplicaTestCase):
     """Three replicas. `answers` collects the leader's responses in order."""
 
-    def begin(self, level: int = LATEST) -> tuple[Group, Machine, int]:
+    def begin(self) -> tuple[Group, Machine, int]:
         group = self.make(3)
         leader = group.elect(0)
-        if level > 1:
-            leader.propose(RaiseLevel(level))
         opened = leader.propose(OpenSession(b"c" * 16))
         group.settle()
         self.answers: list[Any] = []
@@ -60,16 +57,6 @@ class BatchesTest(ReplicaTestCase):
         for machine in group.machines:
             self.assertEqual(self.batches(machine), expected)
             self.assertEqual(machine.pairs.get(b"b"), b"w")
-
-    def test_each_write_has_an_entry_at_level_1(self) -> None:
-        """Each message still gets a single response."""
-        group, leader, session = self.begin(level=1)
-        self.submit(leader, puts(session, 1, b"a", b"a", b"b"))
-        self.submit(leader, single(SWAP, b"b", b"w"))
-        group.tick()
-        self.assertEqual(self.answers, [[False, True, False], [b"v"]])
-        self.assertEqual([len(messages) for messages in self.batches(leader)], [1] * 4)
-        self.assertEqual([len(messages[0]) for messages in self.batches(leader)], [1] * 4)
 
     def test_each_write_takes_effect_once(self) -> None:
         """This holds whether the retry is in the same entry, in a later one, or mixed with new writes."""

@@ -2,21 +2,16 @@
 
 from typing import Any
 
-from twisted.internet.defer import Deferred, succeed
-
 from madkv.errors import Busy, Interrupted, NotLeader, WrongPartition
-from madkv.levels import LATEST
 from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.bounds import SLOW_TICKS_MAX
 from madkv.raft.core import Role
 from madkv.raft.messages import Append, Heartbeat
 from madkv.replica.interfaces import BROADCAST_AFTER_SECONDS
 from madkv.state.operations import AssignRanges, OpenSession
-from madkv.wire.transactions import encode_number
-from madkv.wire.writes import RAISE_TOKEN, SWAP, single
+from madkv.wire.writes import SWAP, single
 from tests import throttling
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, put
-from tools.fixtures.links import FixedPolicy, level_of_group
 
 
 class ProposeTest(ReplicaTestCase):
@@ -191,24 +186,6 @@ class ProposeTest(ReplicaTestCase):
         self.assertEqual((old.replica.core.log.term_of(index), old.pairs.get(b"k")), (2, b"won2"))
         (answer,) = answers
         self.assertIsInstance(answer, Interrupted)
-
-    def test_a_level_and_its_following_entry_replicate_together(self) -> None:
-        """The leader fails as soon as another replica has received its first message."""
-        group = self.make(3)
-        leader, successor = group.elect(0), group.machines[1]
-        group.settle()
-        policy = FixedPolicy(following=lambda level: single(RAISE_TOKEN, b"k", encode_number(99)))
-        group_level = level_of_group(leader.replica, lambda number: succeed(LATEST), group.clock, policy)
-        Deferred.fromCoroutine(group_level.raise_to(LATEST))
-        while successor.replica.core.log.last_index == leader.replica.last_applied:
-            group.clock.advance(0)
-            group.deliver(group.network.popleft())
-        leader.crash()
-        group.isolated = {0}
-        group.elect(1)
-        group.settle()
-        fsm: Any = successor.replica.state_machine
-        self.assertEqual((fsm.level, fsm.leases.token), (LATEST, 99))
 
     @throttling.counts("uncommitted")
     def test_too_many_uncommitted_bytes_return_busy(self) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.errors import Busy, NotLeader, Rejected
+from madkv.errors import Busy, NotLeader
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.server.txn.lock_waits import POLL_SECONDS, STARVATION_WAITS, WAIT_SECONDS
 from madkv.server.txn.resolve import PIGGYBACK_SECONDS
@@ -250,16 +250,3 @@ class LockWaitsTest(SynchronousTestCase):
         for action in (QUERY_STATUS, FORGET):
             answer = self.settle((action, TransactionId(1, self.session, 9)))
             self.assertIn(b"partition 1 coordinates this transaction, not 0", answer[b"_error_description"])
-
-    def test_a_group_below_level_4_rejects_two_phase_commit(self) -> None:
-        async def require(level: int, what: str, seconds_max: float = 0) -> None:
-            raise Rejected(f"{what} needs format level {level}: run finish-upgrade")
-
-        level: Any = SimpleNamespace(level=3, is_missing=lambda level: level > 3, require=require)
-        self.factory.level = level
-        self.assertEqual(self.settle()[b"_error_code"], b"REFUSED")
-        transaction = encode_transaction(ReadSet(), [Change(b"c", b"3")])
-        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, ReadSet(), [Change(b"c", b"3")]))
-        done, put, refused = self.write((TRANSACT, b"c", transaction), (PUT, b"c", b"4"), (PREPARE, b"c", txn))
-        self.assertTrue(decode_verdict(done).is_done and put)
-        self.assertEqual(str(refused), "a cross-partition transaction needs format level 4: run finish-upgrade")

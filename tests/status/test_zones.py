@@ -12,15 +12,13 @@ from madkv.status.query import Slow, read_status
 from tests.status.canned import Store
 
 
-def zoned(letters, voters=3, level=8, **spread):
+def zoned(letters, voters=3, **spread):
     """Each letter is a machine's zone, and a hyphen stands for none. The first machines vote."""
     store = Store(len(letters), voters)
     labels = {str(number): zone for number, zone in enumerate(letters) if zone != "-"}
     for number, zone in enumerate(letters):
         address = f"m@kv{number}:1"
-        store.change(address, machine=True, level=level, known_level=8, zone=zone.strip("-"))
-        if level >= 8:
-            store.change(address, zones=labels)
+        store.change(address, machine=True, zone=zone.strip("-"), zones=labels)
         if spread:
             store.change(address, spread=spread)
     return store
@@ -60,7 +58,6 @@ def test_a_store_without_labels_says_nothing():
 @pytest.mark.parametrize(
     ("store", "advice"),
     [
-        (zoned("ab-", level=7), "`madkv finish-upgrade`"),
         (zoned("ab-"), "restart kv2:1 with --zone"),
         (zoned("aab"), "needs three zones and has 2"),
         (zoned("aabc", copies=3, draining=[3]), "needs three zones and has 2"),

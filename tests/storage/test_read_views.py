@@ -139,10 +139,10 @@ class Interleaving:
         del expected[:count]
 
 
-@pytest.mark.parametrize("level, views", [(5, 25), (8, 75), pytest.param(8, 2000, marks=pytest.mark.slow)])
-def test_a_view_equals_a_plain_transaction(tmp_path, monkeypatch, small_steps, level, views):
+@pytest.mark.parametrize("views", [100, pytest.param(2000, marks=pytest.mark.slow)])
+def test_a_view_equals_a_plain_transaction(tmp_path, monkeypatch, small_steps, views):
     with closing(opened(str(tmp_path))) as store:
-        raise_level(store, level)
+        raise_level(store)
         run = Interleaving(store, monkeypatch)
         while run.seen["views"] < views:
             run.random.choice([run.read, run.read, run.write])()

@@ -9,6 +9,7 @@ from madkv.model.partitions import PartitionMap
 from madkv.model.ranges import Ownership
 from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
+from madkv.raft.messages import SnapshotChunk
 from madkv.server.registration import Assignment
 from madkv.wire import codec, commands, peer
 from madkv.wire.boxes import Box, Rest, blob, join_blob, parse_boxes, split_blob
@@ -153,10 +154,11 @@ def answers(data: bytes) -> None:
 
 
 def peer_messages(data: bytes) -> None:
-    """Raft messages between replicas. The encoding is canonical."""
+    """Raft messages between replicas. The encoding is canonical, except for chunks of old format levels."""
     message = refused(ProtocolError, lambda: peer.decode(data))
     if message is not None:
-        assert peer.Encoder().encode(message) == data
+        encoded = peer.Encoder().encode(message)
+        assert encoded == data or (isinstance(message, SnapshotChunk) and peer.decode(encoded) == message)
         assert parsed(blob(b"message", data))
 
 
