@@ -2,27 +2,14 @@
 
 from collections.abc import Sequence
 
-import attrs
-
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.peer_queries import Peers
-from madkv.model.addresses import Address, show_address, show_nodes
+from madkv.model.addresses import Address, show_nodes
 from madkv.model.node_id import parse_node
-from madkv.wire import codec
-
-
-@attrs.frozen
-class Joined:
-    """The result of joining."""
-
-    number: int
-    partitions: int
-    first: bytes
-    """The encoded initial configuration of the manager group."""
-    port_per_partition: bool = False
-    is_spread: bool = False
+from madkv.wire import codec, structured
+from madkv.wire.registration import Joined, JoinRequest
 
 
 async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, replaces: bool) -> Joined:
@@ -30,17 +17,8 @@ async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, 
 
     With `replaces`, the disk replaces any disk that is already registered at that address.
     """
-    fields = codec.fields(
-        to="m", disk=disk, address=show_address(address), replaces=replaces or None, known_level=LATEST
-    )
-    response = await peers.call(leader, codec.JOIN, fields, 2 * ATTEMPT_SECONDS_MAX)
-    return Joined(
-        codec.take_answer_integer(response, b"replica"),
-        codec.take_answer_integer(response, b"partitions"),
-        codec.take_answer_field(response, b"first"),
-        response.get(b"port_per_partition") == b"True",
-        response.get(b"spread") == b"True",
-    )
+    fields = codec.fields(to="m") + structured.encode(JoinRequest(disk, address, replaces, LATEST))
+    return structured.take_response(Joined, await peers.call(leader, codec.JOIN, fields, 2 * ATTEMPT_SECONDS_MAX))
 
 
 async def publish_separate_managers(peers: Peers, leader: Address, addresses: Sequence[Address]) -> None:

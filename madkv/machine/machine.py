@@ -22,7 +22,6 @@ from madkv.limits import PARTITIONS_MAX
 from madkv.machine.children import Child, Children
 from madkv.machine.data_directory import DataDirectory, lost_node
 from madkv.machine.decision import LEADERLESS_SECONDS_MAX, Action, Request, have_peers_joined
-from madkv.machine.join import Joined
 from madkv.machine.pipe import Poll, Start
 from madkv.machine.placements import Placements
 from madkv.machine.readiness import Readiness
@@ -41,6 +40,7 @@ from madkv.server.clustered import ClusteredServer
 from madkv.storage.directory.machine_record import RecordFile
 from madkv.storage.files import is_disk_full
 from madkv.tls import TLSFiles
+from madkv.wire.registration import Joined
 
 if TYPE_CHECKING:  # at run time, the HTTP code is imported only with --http
     from madkv.monitor.service import MonitorService

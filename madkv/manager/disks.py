@@ -10,8 +10,8 @@ from collections.abc import Mapping
 
 from madkv.limits import LOG_BYTES_KEPT, MIB
 from madkv.manager.cluster_state import ClusterState
-from madkv.manager.register_request import SpreadReport
 from madkv.model.partitions import MANAGERS
+from madkv.wire.registration import SpreadReport
 
 FREE_BYTES_MIN, SIZE_FACTOR = 48 * MIB, 1.1
 """A machine takes a replica only if it has this much room, plus this multiple of the partition's size."""

@@ -11,8 +11,8 @@ from madkv.raft.core import RaftCore
 from madkv.raft.progress import Flow
 from madkv.replica.interfaces import TICK_SECONDS
 from madkv.server.job_throttle import JobThrottle
-from madkv.server.registration import Assignment
 from madkv.server.txn.footprints import NO_END
+from madkv.wire.registration import Assignment
 
 
 @attrs.define

@@ -9,8 +9,9 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.python.failure import Failure
 
 from madkv.errors import MadKVError
+from madkv.levels import LATEST
 from madkv.manager.machine_handlers import LOST_SECONDS
-from madkv.state.operations import Join
+from madkv.wire.registration import Joined, JoinRequest
 from tests.node.simulated_machines import PORT, Store
 from tools.sim.reactor import Reactor
 from tools.sim.world import LocalClock
@@ -35,8 +36,8 @@ def is_admitted(store: Store) -> bool:
     responses: list[Any] = []
     for machine in store.machines:
         if machine.hosts[1:] and machine.hosts[1].leads:
-            join = Join(EMPTY_DISK, store.machines[-1].address)
-            request = machine.nodes[1].service.handlers.machines.join(join, lambda name: None, replaces=True)
+            join = JoinRequest(EMPTY_DISK, store.machines[-1].address, replaces=True, known_level=LATEST)
+            request = machine.nodes[1].service.handlers.machines.join(join, lambda name: None)
             Deferred.fromCoroutine(request).addBoth(responses.append)
             store.until(lambda: bool(responses))
             return not (isinstance(responses[0], Failure) and responses[0].trap(MadKVError))
@@ -89,9 +90,9 @@ def test_two_machines_whose_joins_were_interrupted_may_swap_addresses(tmp_path: 
     responses: list[Any] = []
     for disk, ip in (*zip(disks, ips, strict=True), *zip(disks, reversed(ips), strict=True)):
         responses.clear()
-        Deferred.fromCoroutine(handlers.machines.join(Join(disk, (ip, PORT)), lambda name: None)).addBoth(
-            responses.append
-        )
+        Deferred.fromCoroutine(
+            handlers.machines.join(JoinRequest(disk, (ip, PORT), known_level=LATEST), lambda name: None)
+        ).addBoth(responses.append)
         store.until(lambda: bool(responses))
-        assert isinstance(responses[0], bytes), responses
+        assert isinstance(responses[0], Joined), responses
     assert [handlers.addresses.client_addresses()[0, number][0] for number in (1, 2)] == ips[::-1]

@@ -1,6 +1,5 @@
 """A real manager of a spread store. Its machines and their groups are models that register when the test says so."""
 
-import json
 from collections import Counter
 from itertools import count
 from typing import Any
@@ -10,14 +9,14 @@ import attrs
 from madkv.levels import LATEST
 from madkv.limits import MIB
 from madkv.manager.handlers import Handlers
-from madkv.model.addresses import Address, show_address
+from madkv.model.addresses import Address
 from madkv.model.partitions import MANAGERS
 from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
-from madkv.server.registration import Assignment, Claim
 from madkv.state.operations import Join, Move, RaiseLevel
-from madkv.wire import codec
+from madkv.wire import codec, structured
 from madkv.wire.boxes import Box
+from madkv.wire.registration import Assignment, RegisterRequest
 from tools.fixtures.managers import ME, Manager
 
 ROUND_SECONDS = 5.0
@@ -82,16 +81,16 @@ class SpreadCluster(Manager):
         box: Box = self.client.call(codec.SPREAD, codec.fields(**fields))
         return box
 
-    def _register(self, place: tuple[int, int], server: Server, *, has_vote: bool = False, **report: Any) -> Box:
-        claim = Claim(*place, server.disk, 3777, 3777, "", 1, show_address(at(place[1])), report.pop("zone", None))
-        fields = claim.fields(self.fsm.cluster * server.has_store, has_vote, False, **report)
-        box: Box = self.client.call(codec.REGISTER, fields)
+    def _register(self, place: tuple[int, int], server: Server, **report: Any) -> Box:
+        cluster = self.fsm.cluster * server.has_store
+        request = RegisterRequest(cluster, *place, server.disk, 3777, 3777, "", 1, at(place[1]), **report)
+        box: Box = self.client.call(codec.REGISTER, structured.encode(request))
         return box
 
     def register_machine(self, number: int, **report: Any) -> Assignment:
         report.setdefault("free_bytes", 0 if number in self.full else 1000 * MIB)
         manager = Server(self.fsm.slots[MANAGERS, number].disk, has_store=True)
-        return Assignment.read(self._register((MANAGERS, number), manager, **report))
+        return assignment_in(self._register((MANAGERS, number), manager, **report))
 
     def register_server(self, partition: int, number: int, **report: Any) -> Box:
         server = self.servers[partition, number]
@@ -106,9 +105,9 @@ class SpreadCluster(Manager):
         caught_up = frozenset(each for each in committed.learners - silent if not lags[each.replica])
         members = {"ready": Configuration(committed.voters, caught_up)}
         members["silent"] = Configuration(frozenset(), silent)
-        learners = json.dumps({number: [lag, 0] for number, lag in lags.items()})
+        learners = {number: (lag, 0) for number, lag in lags.items()}
         report = {"epoch": self.fsm.epoch, "learners": learners, **members, **report}
-        return Assignment.read(self.register_server(partition, self._live_voters(partition)[0], **report))
+        return assignment_in(self.register_server(partition, self._live_voters(partition)[0], **report))
 
     def _live_voters(self, partition: int) -> list[int]:
         return [number for number in sorted(self.voters(partition)) if number not in self.silent]
@@ -119,9 +118,8 @@ class SpreadCluster(Manager):
         """Let every machine, server and leader register once, and follow its response."""
         self.now += ROUND_SECONDS
         for number in self.machines if self.fsm.spread else ():
-            for partition, is_vacant in self.register_machine(number).placed.items() if self._is_up(number) else ():
-                if is_vacant:
-                    self.servers.setdefault((partition, number), Server(next(self._disks)))
+            for partition in self.register_machine(number).vacant if self._is_up(number) else ():
+                self.servers.setdefault((partition, number), Server(next(self._disks)))
         for place in sorted(self.servers):
             if self._is_up(place[1]):
                 self._follow(place, self.register_server(*place))
@@ -144,7 +142,7 @@ class SpreadCluster(Manager):
                 assert member not in self.committed[partition].voters, f"the voter s{partition}.{number} is dropped"
             elif partition not in self.fsm.first_configurations:
                 self.committed.pop(partition, None)
-        elif (first := Assignment.read(response).first) is not None:
+        elif (first := assignment_in(response).first) is not None:
             self.servers[place].has_store = True
             self.committed.setdefault(partition, first)
 
@@ -226,7 +224,7 @@ class ClusterWithDisks(SpreadCluster):
         return self.disks[number] * MIB - sum(self.files(number).values())
 
     def register_machine(self, number, **report):
-        files = str({str(each): size for each, size in self.files(number).items()}).replace("'", '"')
+        files = self.files(number)
         return super().register_machine(number, free_bytes=max(0, self.free(number)), files=files, **report)
 
     def register_leader(self, partition, **report):
@@ -238,3 +236,7 @@ class ClusterWithDisks(SpreadCluster):
     @property
     def to_split(self):
         return self.handlers.spreader.facts().get("to_split")
+
+
+def assignment_in(response: Box) -> Assignment:
+    return structured.take_response(Assignment, response)

@@ -188,7 +188,7 @@ def test_a_machine_that_has_refused_a_replica_gets_it_again_only_later() -> None
     cluster = spread_cluster(4)
     cluster.command(drain=0)
     cluster.round()
-    cluster.register_machine(3, refused='{"0": "its port is taken"}')
+    cluster.register_machine(3, refused={0: "its port is taken"})
     cluster.register_leader(0)
     cluster.rounds(REFUSED_SECONDS / 2)
     assert cluster.layout() == [{0, 1, 2}]

@@ -307,7 +307,7 @@ class AddressesTest(SynchronousTestCase):
         box = manager.register(0, 1, leads=True)
         self.assertEqual((box[b"missed"], box[b"found"]), (b"127.0.0.1:3778", b"0,2"))
         manager.answering.clear()
-        self.assertEqual(manager.register(0, 1, leads=True)[b"found"], b"")
+        self.assertEqual(manager.register(0, 1, leads=True).keys() & {b"missed", b"found"}, {b"missed"})
         manager.answering[SETTINGS.servers[1]] = SLOW
         self.assertNotIn(b"missed", manager.register(0, 1, leads=True), "a slow node counts as reachable")
 

@@ -8,13 +8,13 @@ from twisted.internet.defer import Deferred
 
 from madkv.errors import NotLeader, Rejected
 from madkv.manager.placement import ClusterFSM
-from madkv.manager.register_request import RegisterRequest
 from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.model.ranges import KeyRange
 from madkv.model.spread import Spread
-from madkv.state.operations import Register, SetReplicas, SetSpread
+from madkv.state.operations import SetReplicas, SetSpread
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+from madkv.wire.registration import RegisterRequest
 from tests.manager.spread_cluster import Server, SpreadCluster, at, spread_cluster
 from tools.fixtures.servers import DeposedReplica
 
@@ -38,9 +38,14 @@ def cluster_with_a_target() -> SpreadCluster:
     return cluster
 
 
+def placed(cluster, number):
+    assignment = cluster.register_machine(number)
+    return assignment.filled, assignment.vacant
+
+
 def test_the_target_is_hidden_until_it_reports_the_handover(splitting: SpreadCluster) -> None:
     source = splitting.register_leader(0)
-    assert (source.split, source.target) == (b"m", {(1, number): at(number) for number in (3, 4, 5)})
+    assert (source.split, source.target) == (b"m", {f"s1.{number}": at(number) for number in (3, 4, 5)})
     epoch = splitting.begin_attempt()
     assert splitting.register_leader(1).ownership.ranges == ()
     assert len(published(splitting).replicas) == 1
@@ -142,7 +147,7 @@ def test_a_move_does_not_ban_the_disk_id_that_the_manager_shares(moving: SpreadC
     moving.stalled.clear()
     moving.settle()
     assert disk not in moving.fsm.removed
-    assert moving.register_machine(2).placed == {}
+    assert placed(moving, 2) == ((), ())
 
 
 def test_the_address_list_of_a_partition_never_shrinks() -> None:
@@ -161,12 +166,12 @@ def test_a_dropped_directory_cannot_take_a_new_slot_on_its_machine(moving: Sprea
     moving.settle()
     moving.apply(SetReplicas(moving.fsm.epoch, 0, frozenset({0, 1, 3}), frozenset({2})))
     assert b"dropped" in moving.register_server(0, 2)
-    assert moving.register_machine(2).placed == {0: True}
+    assert placed(moving, 2) == ((), (0,))
 
 
 def test_an_empty_directory_cannot_take_the_slot_of_a_voter() -> None:
     cluster = spread_cluster(3)
-    assert cluster.register_machine(2).placed == {0: False}
+    assert placed(cluster, 2) == ((0,), ())
     cluster.servers[0, 2] = Server(b"e" * 16)
     assert "registered on another disk" in refusal(cluster.register_server(0, 2))
 
@@ -183,7 +188,7 @@ def test_a_manager_that_does_not_lead_drops_no_replica(moving: SpreadCluster) ->
     moving.stalled.clear()
     moving.silent.add(2)
     moving.settle()
-    request = RegisterRequest(moving.fsm.cluster, 3777, 3777, Register(0, 2, moving.servers[0, 2].disk, ()))
+    request = RegisterRequest(moving.fsm.cluster, 0, 2, moving.servers[0, 2].disk, 3777, 3777, "", 1)
     results: list[Any] = []
     Deferred.fromCoroutine(moving.handlers_on(DeposedReplica()).registrar.register(request)).addBoth(results.append)
     assert isinstance(getattr(results[0], "value", None), NotLeader)

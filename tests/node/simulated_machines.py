@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Factory, Protocol
 
 from madkv.errors import Rejected
+from madkv.levels import LATEST
 from madkv.limits import CONNECTIONS_MAX
 from madkv.manager.manager import Manager
 from madkv.model.addresses import Address, show_address
@@ -25,9 +26,9 @@ from madkv.replica.disk import InlineDisk
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.admission import Admission
 from madkv.server.clustered import ClusteredServer
-from madkv.state.operations import Join
 from madkv.storage.directory.directory import Identity
 from madkv.storage.overlay import OverlaidPairs
+from madkv.wire.registration import JoinRequest
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.reactor import Internet, ProcessExited, Reactor
 from tools.sim.world import LocalClock, World
@@ -180,10 +181,9 @@ class Store:
         self.internet.names[machine.name] = machine.ip
         silent = Reactor(self.internet, machine.ip, LocalClock(self.world, lambda: None), lambda: None)
         silent.listenTCP(PORT, Factory.forProtocol(Protocol))
-        join, responses = Join(machine.directories[0].identity.disk, machine.address), []
-        Deferred.fromCoroutine(founder.nodes[1].service.handlers.machines.join(join, lambda name: None)).addBoth(
-            responses.append
-        )
+        join, responses = JoinRequest(machine.directories[0].identity.disk, machine.address, known_level=LATEST), []
+        joining = founder.nodes[1].service.handlers.machines.join(join, lambda name: None)
+        Deferred.fromCoroutine(joining).addBoth(responses.append)
         self.until(lambda: bool(responses))
         silent.kill()
         machine.first = founder.hosts[1].fsm.first_configurations[MANAGERS].encode()

@@ -17,10 +17,10 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.raft.progress import Progress
 from madkv.raft.succession import Reason
 from madkv.server.clustered import ClusteredServer
-from madkv.server.registration import Assignment
 from madkv.server.serving import ServingServer
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
+from madkv.wire.registration import Assignment
 from tools.fixtures.servers import FakeProcess
 
 A, B, NEW = (Member(number, bytes([number]) * 16) for number in range(3))
@@ -62,7 +62,7 @@ class Leading:
     def check(self, committed: int, matched: int) -> bool:
         """Run the check that follows each registration, and return whether the learner was promoted."""
         self.core.commit_index, self.progress.match_index = committed, matched
-        self.hurries = self.server.follow(Assignment("cluster", NOTHING, None, Configuration(frozenset((A, B, NEW)))))
+        self.hurries = self.server.follow(Assignment("cluster", 0, NOTHING, Configuration(frozenset((A, B, NEW)))))
         return bool(self.steps)
 
 
@@ -123,7 +123,7 @@ def test_a_server_persists_peer_addresses_before_it_can_vote(tmp_path: Path) -> 
     server._join = lambda cluster, first: stored.append(AddressCache(tmp_path))
     peers = {"s0.1": ("b", 3777), "s0.2": ("c", 3777)}
     first = Configuration(frozenset((A, B, NEW)))
-    server._accepted(Assignment("c", NOTHING, first, first, addresses=peers))
+    server._accepted(Assignment("c", 0, NOTHING, first, first, addresses=peers))
     assert stored == [peers]
 
 

@@ -19,13 +19,13 @@ from madkv.model.addresses import Address
 from madkv.model.ranges import NOTHING
 from madkv.raft.configuration import Configuration
 from madkv.rpc.protocol import BoxProtocol
-from madkv.server.registration import Assignment, Claim, Registration
+from madkv.server.registration import Registration
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, blob, field
+from madkv.wire.registration import Assignment, RegisterRequest
 
 network: Any = reactor
 NOBODY = Configuration(frozenset())
-CLAIM = Claim(0, 0, bytes(16), 1, 0, "", 1)
 
 
 class Manager(BoxProtocol):
@@ -84,10 +84,8 @@ async def registering(
     registration = Registration(
         network,
         addresses,
-        CLAIM,
-        cluster=cluster,
-        has_vote=lambda: False,
-        leads=lambda: False,
+        RegisterRequest(cluster, 0, 0, bytes(16), 1, 0, "", 1),
+        report=dict,
         accepted=accept,
         rejected=reject,
     )

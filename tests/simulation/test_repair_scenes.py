@@ -6,10 +6,10 @@ from unittest import mock
 import pytest
 
 from madkv.errors import Busy
-from madkv.manager.register_request import RegisterRequest
 from madkv.manager.spreader import Spreader
 from madkv.model.partitions import MANAGERS
 from madkv.server.registration import AGAIN_SECONDS
+from madkv.wire.registration import RegisterRequest
 from tests.simulation.scenes import Store
 from tools.sim.machines.hosts import Host
 
@@ -53,10 +53,10 @@ def successor_uninformed() -> AbstractContextManager[object]:
     """Let the registrations of machine 1 fail, while its manager keeps following."""
     register = Spreader.register_machine
 
-    async def refusing(spreader: Spreader, request: RegisterRequest) -> bytes:
-        if request.register.replica == 1:
+    async def refusing(spreader: Spreader, request: RegisterRequest) -> None:
+        if request.replica == 1:
             raise Busy("the test refuses this machine")
-        return await register(spreader, request)
+        await register(spreader, request)
 
     return mock.patch.object(Spreader, "register_machine", refusing)
 

@@ -20,7 +20,6 @@ from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.model.settings import Settings
 from madkv.node.transport.clones import Incarnation
 from madkv.raft.configuration import Configuration, Member
-from madkv.server.registration import Claim
 from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, Rest, blob, blob_of_parts, field, join_blob, parse_boxes, split_blob
 from madkv.wire.commands import COMMANDS
@@ -358,11 +357,9 @@ def test_infrequent_messages_match_their_declarations() -> None:
     """The encoders write exactly the declared fields."""
     member = Member(1, b"d" * 16)
     first = Configuration(frozenset({member}))
-    claim = Claim(0, 1, member.disk, 3777, 3778, "host:3779", 2, zone="a")
     introducing = IntroduceRequest(member, (1, 2), 5, Settings(1, (("host", 3777),)))
     introduced = IntroduceResponse(member, first, first)
     for declared, fields in (
-        (commands.Register.arguments, claim.fields("c", True, False, rights=3, successor=2)),
         (commands.Introduce.arguments, introducing.fields()),
         (commands.Introduce.response, introduced.fields()),
         (commands.PeerHello.arguments, hello_fields(address="host:3777") + Incarnation(b"id", 1.0).fields(2.0)),

@@ -4,17 +4,17 @@ from twisted.protocols import amp
 
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
-from madkv.manager.register_request import RegisterRequest
+from madkv.manager.registrar import operation_of
 from madkv.model.partitions import PartitionMap
 from madkv.model.ranges import Ownership
 from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import SnapshotChunk
-from madkv.server.registration import Assignment
-from madkv.wire import codec, commands, peer
+from madkv.wire import codec, commands, peer, structured
 from madkv.wire.boxes import Box, Rest, blob, join_blob, parse_boxes, split_blob
 from madkv.wire.changes import decode_changes, encode_changes
 from madkv.wire.keys import encode_keys, take_keys
+from madkv.wire.registration import Assignment, RegisterRequest
 from madkv.wire.transactions import encode_number
 from madkv.wire.ttls import take_time_left, take_ttls
 from tools.fuzzing.draw import Draw, refused
@@ -98,10 +98,10 @@ def arguments(data: bytes) -> None:
         assert number is None or (0 <= number <= codec.INTEGER_MAX and number == int(box[name]))
     ports = refused(InvalidArgument, lambda: codec.take_ports(box, b"ports"))
     assert ports is None or (ports and all(0 <= port < 65_536 for port in ports))
-    claim = refused(InvalidArgument, lambda: RegisterRequest.read(box))
+    claim = refused(InvalidArgument, lambda: operation_of(structured.take_request(RegisterRequest, box)))
     if claim is not None:
-        assert len(claim.register.disk) == 16 and len(claim.register.ports) <= 9
-        assert all(0 < port < 65_536 for port in claim.register.ports)
+        assert len(claim.disk) == 16 and len(claim.ports) <= 9
+        assert all(0 < port < 65_536 for port in claim.ports)
     keys = refused(InvalidArgument, lambda: take_keys(data))
     assert keys is None or encode_keys(keys) == data
     request = refused(InvalidArgument, lambda: IntroduceRequest.read(box))
@@ -137,7 +137,7 @@ def answers(data: bytes) -> None:
     for name in (b"session", b"leader", b"epoch"):
         refused(ProtocolError, lambda: codec.take_answer_integer(box, name))  # noqa: B023
     refused(MadKVError, lambda: codec.raise_if_error(box, command))
-    assignment = refused(ProtocolError, lambda: Assignment.read(box))
+    assignment = refused(ProtocolError, lambda: structured.take_response(Assignment, box))
     if assignment is not None:
         assert all(len(member.disk) == 16 for member in assignment.wanted.members)
     response = refused(ProtocolError, lambda: IntroduceResponse.read(box))

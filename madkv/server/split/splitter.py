@@ -23,7 +23,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from madkv.errors import Busy, MadKVError, NotLeader, OutOfSpace
-from madkv.model.node_id import NodeId
+from madkv.model.node_id import parse_node
 from madkv.model.ranges import KeyRange
 from madkv.model.status import Status
 from madkv.node.dialling import connect_to
@@ -33,7 +33,7 @@ from madkv.replica.space import TIGHT_FLUSH_ROWS
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol
 from madkv.rpc.protocol import Priority
 from madkv.server.job_throttle import JobThrottle
-from madkv.server.registration import Assignment, Registration
+from madkv.server.registration import Registration
 from madkv.server.split import split_copy
 from madkv.server.split.split_copy import Copy, work_in
 from madkv.server.txn.footprints import NO_END
@@ -45,6 +45,7 @@ from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.handover import WIPE, Record
+from madkv.wire.registration import Assignment
 
 WAIT_SECONDS_MAX, POLL_SECONDS = 3.0, 0.005
 """How long an attempt waits for the managers, the target or prepared transactions, and how often it checks."""
@@ -275,9 +276,9 @@ class Splitter:
 
     async def _connect(self, assignment: Assignment) -> RPCClientProtocol:
         """Return a connection to the target's leader. Raises Busy."""
-        for place, address in assignment.target.items():
+        for name, address in assignment.target.items():
             with suppress(*CONNECTION_ERRORS, MadKVError):
-                target = await connect_to(self._node, NodeId(*place), address, WAIT_SECONDS_MAX)
+                target = await connect_to(self._node, parse_node(name), address, WAIT_SECONDS_MAX)
                 try:
                     await target.call(codec.INGEST, b"")
                     return target
