@@ -72,9 +72,7 @@ class Settings:
     splits: tuple[bytes, ...] = ()
     """The first key of each partition except partition 0; empty if MadKV chooses the ranges."""
     port_per_partition: bool = False
-    """Whether each server of a machine has its own port, as with `madkv start --partitions`. This needs format level 5,
-    at which every new cluster of this version starts.
-    """
+    """Whether each server of a machine has its own port, as with `madkv start --partitions`."""
 
     @classmethod
     def of_machine(cls, address: Address, partitions: int, splits: tuple[bytes, ...] = ()) -> "Settings":

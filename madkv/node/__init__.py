@@ -9,7 +9,6 @@ store, the node builds one `Serving` object, which holds the replica and all tha
 switch to the real service.
 
 Each part gets what it needs in its constructor, so none has a default that could fail open. Where a lower layer calls a
-higher one, the constructor requires a protocol: `PeerEvents` for the peer links, `LevelPolicy` for the format level,
-and `GroupAdmin` for an operator's commands. Avoid placeholder hooks, and do not assign a part's attributes from
-outside.
+higher one, the constructor requires a protocol: `PeerEvents` for the peer links, and `GroupAdmin` for an operator's
+commands. Avoid placeholder hooks, and do not assign a part's attributes from outside.
 """

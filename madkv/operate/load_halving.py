@@ -65,5 +65,5 @@ async def _begins_with_lease(calls: CallsInFlight, rest: PageRange | None) -> bo
         answer = await ask_leader(calls, rest.first_key, codec.PAGE, rest.request() + codec.fields(ttls=True))
         pairs, rest = rest.take(answer)
         if pairs:
-            return LEASED in (take_ttls(answer, len(pairs)) or ())
+            return LEASED in take_ttls(answer, len(pairs))
     return False

@@ -26,7 +26,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.pages import PageRange
 from madkv.wire.transactions import decode_deleted
-from madkv.wire.ttls import NO_TTL, WITH_TTLS, take_ttls
+from madkv.wire.ttls import WITH_TTLS, take_ttls
 from madkv.wire.writes import DELETE
 
 DONE, UNMET, REFUSED, UNREACHABLE, OUTCOME_UNKNOWN = range(5)
@@ -36,7 +36,7 @@ CHUNK_BYTES = 1 << 18
 DELETES_AT_ONCE = 1000
 
 T = TypeVar("T")
-_Page = tuple[list[codec.Pair], list[int] | None, PageRange | None]
+_Page = tuple[list[codec.Pair], list[int], PageRange | None]
 
 
 def command(work: Callable[[Namespace, BlockingClient, BinaryIO], int]) -> Callable[[Namespace], int]:
@@ -247,13 +247,10 @@ def delete_with_progress(
 @command
 def list_keys(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv list`."""
-    should_warn, omitted = options.json, 0
+    omitted = 0
     for key, value, ttl_ms in pairs_with_ttls(client, options.prefix, keys_only=not options.values):
-        if ttl_ms is None and should_warn:
-            tell("warning: a server is too old to report TTLs, so keys that expire look permanent here")
-            should_warn = False
         if options.json:
-            output.write(format_line(key, value if options.values else None, ttl_ms or NO_TTL))
+            output.write(format_line(key, value if options.values else None, ttl_ms))
             continue
         fields = (key, value) if options.values else (key,)
         if not options.null:
@@ -270,13 +267,13 @@ def list_keys(options: Namespace, client: BlockingClient, output: BinaryIO) -> i
 
 def pairs_with_ttls(
     client: BlockingClient, prefix: bytes, *, keys_only: bool = False
-) -> Iterator[tuple[bytes, bytes, int | None]]:
-    """Yield pairs page by page, each with its TTL in ms; None if its server is too old to report that."""
+) -> Iterator[tuple[bytes, bytes, int]]:
+    """Yield pairs page by page, each with its TTL in ms."""
     remaining: PageRange | None = PageRange(*range_of(None, None, prefix), keys_only=keys_only)
     while remaining is not None:
         pairs, ttls, remaining = client._call(lambda path, rest: path.run(read_page(path.calls, rest)), remaining)
-        for at, (key, value) in enumerate(pairs):
-            yield key, value, ttls[at] if ttls else None
+        for (key, value), ttl_ms in zip(pairs, ttls, strict=True):
+            yield key, value, ttl_ms
 
 
 async def read_page(calls: CallsInFlight, remaining: PageRange) -> _Page:

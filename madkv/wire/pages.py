@@ -29,7 +29,7 @@ class PageRange:
         self.limit = limit
         """The maximum number of pairs to return; None for all."""
         self.keys_only = keys_only
-        """Whether the server may send empty values. Older servers ignore this, and send the real ones."""
+        """Whether the server may send empty values."""
 
     @property
     def is_empty(self) -> bool:

@@ -215,6 +215,6 @@ async def lock_holder(ops: StoreOps, name: bytes | str) -> tuple[int, bytes] | N
     """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
     name = check_key(name)
     entry, is_no_lock = await ops.get_lock(name)
-    if is_no_lock or (entry is not None and len(entry) < NUMBER_BYTES):  # An older server returns any value.
+    if is_no_lock:
         raise InvalidArgument(f"the key {shown(name)} is not a lock: read it with `get`")
     return None if entry is None else (decode_number(entry[:NUMBER_BYTES]), entry[NUMBER_BYTES:])

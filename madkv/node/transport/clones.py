@@ -4,7 +4,7 @@ Both have the same disk id, so they could vote twice in a term, and the copy lac
 acknowledged. A node of a machine concludes that it is a clone in four cases:
 
 * It has a new address, and another process with its disk id responds at the previous one. It checks this before it
-  talks to any peer, so older versions are protected too.
+  talks to any peer.
 * A peer is connected to an older process with its disk id (`Link.rival_of`).
 * The leader finds that it has lost acknowledged entries, and it either has a new address or has already encountered
   another process with its disk id. This catches a copy that starts while the original is down.
