@@ -24,6 +24,8 @@ from madkv.limits import ATTEMPT_SECONDS_MAX, BOX_BYTES_MAX, SESSION_CALLS_MAX, 
 from madkv.model.addresses import parse_address
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, blob, field, parse_boxes
+from madkv.wire.outcomes import encode_outcomes
+from madkv.wire.writes import PUT, single, take_writes
 from tests.client.proxy import Fate, LoseOnce, Proxy, is_written
 from tests.hosts import LACKING, TWO, resolve, silent_address
 from tests.processes import ServerProcess, free_address
@@ -382,16 +384,16 @@ async def test_a_write_cancelled_in_flight_does_not_pin_the_floor() -> None:
         peer = await port.greeted()
         await peer.answer(await peer.asked(), codec.integer(b"session", 7))
         first = await peer.asked()
-        assert (first[b"sequence"], first[b"floor"]) == (b"1", b"1")
+        assert take_writes(first[b"writes"]) == single(PUT, b"k", b"1", session=7, sequence=1, floor=1)
         given_up.cancel()
         with pytest.raises(asyncio.CancelledError):
             await given_up
         put = asyncio.create_task(store.put(b"k", b"2"))
         second = await peer.asked()
-        assert (second[b"session"], second[b"sequence"], second[b"floor"]) == (b"7", b"2", b"2")
+        assert take_writes(second[b"writes"]) == single(PUT, b"k", b"2", session=7, sequence=2, floor=2)
         # The response to the first call arrives, and is ignored.
-        await peer.answer(first, field(b"found", b"False"))
-        await peer.answer(second, field(b"found", b"True"))
+        await peer.answer(first, blob(b"outcomes", encode_outcomes([False])))
+        await peer.answer(second, blob(b"outcomes", encode_outcomes([True])))
         assert await put is True
         closing = asyncio.create_task(store.close())
         await peer.answer(await peer.asked())

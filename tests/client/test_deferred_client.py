@@ -48,7 +48,7 @@ from tests.client.proxy import split_boxes
 from tests.processes import ServerProcess
 
 HELLO_FIELDS = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"node", b"s0") + field(b"boot", b"boot")
-FOUND = field(b"found", b"True")
+FOUND = blob(b"outcomes", encode_outcomes([True]))
 
 
 class CallerTests(SynchronousTestCase):
@@ -253,8 +253,7 @@ class TimeTests(OnItsOwnNetwork):
         self.reactor.advance(RETRY_SECONDS_MAX)
         protocol, transport = self.greeted()
         [(_, second)], _ = split_boxes(transport.value())
-        for name in (b"session", b"sequence", b"floor", b"key", b"value"):
-            self.assertEqual(first[name], second[name])
+        self.assertEqual(first[b"writes"], second[b"writes"])
         protocol.dataReceived(codec.answer(second[b"_ask"], FOUND))
         self.assertIs(self.successResultOf(put), True)
         transport.abortConnection = lambda: protocol.connectionLost(Failure(ConnectionDone()))  # type: ignore[method-assign]
@@ -578,6 +577,7 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
     def test_a_read_goes_to_the_leader_that_the_old_one_names(self) -> None:
         protocol, transport = self.read_once()
         got = self.client.get(b"k")
+        self.reactor.advance(0)  # Gets are batched.
         protocol.dataReceived(codec.answer_error(self.asked(transport)[0], NotLeader("not here", 2)))
         protocol, transport = self.at(2)
         protocol.dataReceived(codec.answer(self.asked(transport)[0], field(b"value", b"v")))
@@ -587,7 +587,7 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
     def test_a_read_goes_to_another_replica_if_the_leader_does_not_answer(self) -> None:
         protocol, transport = self.read_once()
         reads = [self.client.get(b"k") for _ in range(3)]
-        self.reactor.advance(FIRST_ATTEMPT_SECONDS + 0.01)
+        self.reactor.pump([0, FIRST_ATTEMPT_SECONDS + 0.01])
         self.assertFalse(protocol.open)
         protocol, transport = self.at(1)
         boxes, _ = split_boxes(transport.value())

@@ -71,7 +71,7 @@ def test_a_learner_that_keeps_up_is_promoted_under_load() -> None:
     assert not leading.check(2000, 1998)
     assert leading.hurries, "the next check should follow soon"
     assert leading.check(2300, 2298)
-    assert leading.steps == [Configuration(frozenset((A, B, NEW)))]
+    assert leading.steps == [leading.core.configuration.enter_joint(frozenset((A, B, NEW)))]
 
 
 def test_a_learner_with_the_whole_log_is_promoted_immediately() -> None:

@@ -13,7 +13,6 @@ import pytest
 
 from madkv.cli import main
 from madkv.errors import InvalidArgument, Rejected
-from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
 from madkv.manager.rights_keeper import RightsKeeper
 from madkv.model.rights import OPEN, Row, Table
@@ -23,7 +22,7 @@ from madkv.operate.security.declare import declared
 from madkv.operate.security.prune import pruned
 from madkv.operate.security.rights import _redeemed, allowed, revoked, without_keys
 from madkv.pki import authority
-from madkv.state.operations import RaiseLevel, SetRights
+from madkv.state.operations import SetRights
 from madkv.storage.directory.directory import ADDRESSES_FILE
 from madkv.wire import codec
 from madkv.wire.boxes import join_blob
@@ -112,10 +111,9 @@ def test_prefixes_stay_text():
 @pytest.mark.parametrize(
     ("current", "policy", "certificates"),
     [
-        (rights.Current(CLOSED, True, True), "needs a row and a listed certificate", "1"),
-        (rights.Current(attrs.evolve(CLOSED, lists_keys=False), False, True), "needs a row", "any"),
-        (rights.Current(UPGRADED, True, True), "until `madkv access --close`", "any"),
-        (rights.Current(OPEN, True, False), "run `madkv finish-upgrade`", "any"),
+        (rights.Current(CLOSED, True), "needs a row and a listed certificate", "1"),
+        (rights.Current(attrs.evolve(CLOSED, lists_keys=False), False), "needs a row", "any"),
+        (rights.Current(UPGRADED, True), "until `madkv access --close`", "any"),
     ],
 )
 def test_access_shows_which_certificates_count(current, policy, certificates):
@@ -234,7 +232,6 @@ def test_a_malformed_file_is_refused(change, tmp_path):
 def manager(monkeypatch):
     """A manager that the functions of `rights` call in place of a store."""
     manager = Manager()
-    manager.apply(RaiseLevel(LATEST))
     manager.found()
 
     def call(groups, group, command, fields, seconds_max):

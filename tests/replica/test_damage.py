@@ -2,7 +2,7 @@
 
 from madkv.errors import Busy, NotLeader, Rejected
 from madkv.raft.core import Role
-from madkv.raft.messages import SnapshotChunk
+from madkv.raft.messages import DamageReport, SnapshotChunk
 from madkv.raft.succession import Reason
 from madkv.storage.records import DIVERGED, Damaged
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
@@ -41,6 +41,7 @@ class DamageTests(ReplicaTestCase):
 
     def test_a_replica_that_has_diverged_executes_no_call_whenever_it_leads(self):
         leader = self.led()
+        self.group.lost = (DamageReport,)  # A leader that has the report does not hand over to this replica.
         leader.replica.damage.found("a checksum is wrong")
         leader.replica.damage.found(DIVERGED)
         leader.crash()

@@ -50,6 +50,7 @@ class LogKeptTest(ReplicaTestCase):
     def test_a_large_snapshot_completes_under_write_load(self) -> None:
         """The log meanwhile outgrows `log_bytes_held_max`, but a new snapshot would take just as long."""
         group, leader = self.filled(log_bytes_held_max=2000, restart_ticks=0)
+        leader.disk_image.free_bytes = AMPLE
         group.isolated = {2}
         self.write(group, leader, 150)
         group.isolated = set()

@@ -8,7 +8,6 @@ from madkv.errors import Busy
 from madkv.levels import FLOOR
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import AppendReply, Entry, EntryKind, HardState, TimeoutNow
-from madkv.raft.succession import Reason
 from madkv.replica.interfaces import Tuning
 from madkv.state.operations import RaiseLevel, WriteBatch, decode, encode
 from madkv.storage.batch import Batch
@@ -68,7 +67,7 @@ def test_the_level_is_raised_once_and_only_below_the_floor(level):
     group = group_at(level)
     leader = group.elect(0)
     group.tick(3)
-    assert leader.replica.hand_over(Reason.SHUTDOWN)
+    assert leader.replica.transfer_leadership(group.machines[1].member)
     successor = group.elect(1)
     group.tick(3)
     assert appended(successor) == [RaiseLevel(FLOOR)] * (level < FLOOR)
@@ -80,7 +79,7 @@ def test_a_leader_raises_the_level_after_its_handover_has_failed():
     group = group_at(FLOOR - 1)
     group.lost = (AppendReply, TimeoutNow)
     leader = group.elect(0)
-    assert leader.replica.hand_over(Reason.SHUTDOWN)
+    assert leader.replica.transfer_leadership(group.machines[1].member)
     group.lost = (TimeoutNow,)
     group.until(lambda: leader.replica.is_up_to_date)
     assert leader.replica.core.leading.successor is not None and appended(leader) == []

@@ -9,9 +9,10 @@ from madkv.raft.core import Role
 from madkv.raft.messages import Append, Heartbeat
 from madkv.replica.interfaces import BROADCAST_AFTER_SECONDS
 from madkv.state.operations import AssignRanges, OpenSession
-from madkv.wire.writes import SWAP, single
+from madkv.wire.writes import PUT, SWAP, single
 from tests import throttling
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, put
+from tools.fixtures.writes import entry
 
 
 class ProposeTest(ReplicaTestCase):
@@ -253,7 +254,7 @@ class FarBehindTest(ReplicaTestCase):
 
         self.patch(follower._cycles, "_handle_ready", count)
         for number in range(100):
-            leader.propose(put(b"k", b"%d" % number))
+            leader.propose(entry(PUT, b"k", b"%d" % number))
         group.settle()
         group.tick(3)
         self.assertEqual(follower.state_machine.last_applied, leader.replica.core.commit_index)
@@ -335,11 +336,11 @@ class ReadTest(ReplicaTestCase):
         machine = group.machines[0]
         self.assertEqual(machine.read(b"k"), [None])
         for number in range(3):
-            machine.propose(put(b"k", b"%d" % number))
+            machine.propose(entry(PUT, b"k", b"%d" % number))
         applied = machine.replica._applier.apply_slice
         self.patch(machine.replica._applier, "apply_slice", lambda: None)
         group.settle()
-        self.assertEqual(machine.replica.core.commit_index, 4)
+        self.assertEqual(machine.replica.core.commit_index, 5)
         values = machine.read(b"k")
         group.settle()
         self.assertEqual(values, [])
@@ -413,8 +414,8 @@ class StopTest(ReplicaTestCase):
             notified.append(("first", outcome))
             machine.replica.stop()
 
-        machine.replica.propose(put(b"a", b"1"), first)
-        machine.replica.propose(put(b"b", b"1"), lambda outcome: notified.append(("second", outcome)))
+        machine.replica.propose(entry(PUT, b"a", b"1"), first)
+        machine.replica.propose(entry(PUT, b"b", b"1"), lambda outcome: notified.append(("second", outcome)))
         group.settle()
         applied = machine.replica.state_machine.last_applied
         machine.disk.advance()
@@ -483,7 +484,7 @@ class AppendsAreSharedTest(ReplicaTestCase):
         leader = group.elect(0)
         group.tick(2)
         for _ in range(10):
-            leader.propose(put(b"k", b"v"))
+            leader.propose(entry(PUT, b"k", b"v"))
         group.clock.advance(0)
         carried = [len(each.entries) for each in group.network if isinstance(each, Append)]
         self.assertEqual(carried, [10, 10])

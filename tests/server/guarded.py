@@ -5,11 +5,9 @@ from typing import Any
 from twisted.internet.task import Clock
 
 from madkv.errors import MadKVError
-from madkv.levels import LATEST
 from madkv.model.rights import Row, Table
 from madkv.replica.replica import Replica
 from madkv.server.service import ServerFactory
-from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -33,10 +31,6 @@ def serve(clock: Clock, replica: Replica) -> ServerFactory:
     """Return the service of a clustered server on this replica."""
     fsm: Any = replica.state_machine
     return server_factory(clock, replica, b"s0", b"", ownership=lambda: fsm.ownership)
-
-
-def raise_level(replica: Replica) -> None:
-    replica.propose(RaiseLevel(LATEST), lambda outcome: None)
 
 
 def rows_of(fsm: StateMachine) -> dict[bytes, bytes]:

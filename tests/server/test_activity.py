@@ -20,7 +20,7 @@ from madkv.wire.keys import encode_keys
 from madkv.wire.transactions import Change, ReadSet, encode_number, encode_transaction
 from madkv.wire.usage import decode_usage, encode_usage, prefix_of
 from madkv.wire.writes import ADD, PUT, RENEW, REVOKE, TRANSACT
-from tests.server.guarded import OPERATOR, Program, bind, error_in, raise_level, serve
+from tests.server.guarded import OPERATOR, Program, bind, error_in, serve
 from tools.fixtures.replicas import Alone
 
 
@@ -30,7 +30,6 @@ class Server:
     def __init__(self) -> None:
         self.clock: Any = Clock()
         self.replica = Alone(self.clock, StateMachine).replica
-        raise_level(self.replica)
         self.factory = serve(self.clock, self.replica)
         self.operator = Program(self.factory, OPERATOR)
 

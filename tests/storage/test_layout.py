@@ -123,6 +123,7 @@ class LayoutTest(SynchronousTestCase):
         with patch.object(directories, "write_durably", side_effect=OSError(errno.EIO, "Input/output error")):
             error = self.assertRaises(StoreFailed, self.store.write, Batch(entries=(RAISING,)))
         self.assertIn("Input/output error", str(error))
+        self.assertEqual(self.layout(), OLD)
         self.assertRaises(StoreFailed, self.store.write, Batch(entries=entries(3, 3)))
         self.reopen()
-        self.assertEqual((self.layout(), self.store.last_index), (OLD, 2))
+        self.assertEqual(self.store.last_index, 2)
