@@ -6,7 +6,6 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.levels import LATEST
 from madkv.model.partitions import MANAGERS
 from tools.sim.growth import GrowthSimulation
 from tools.sim.nodes import NodeGroup
@@ -18,11 +17,11 @@ NOTICED_SECONDS = 2.0
 
 
 class MachinesTestCase(SynchronousTestCase):
-    def begin(self, seed: int, known_level: int = LATEST) -> None:
+    def begin(self, seed: int) -> None:
         """Bootstrap a single-machine cluster."""
         self.simulation = next(
             simulation
-            for simulation in (GrowthSimulation(each, known_level) for each in count(seed))
+            for simulation in map(GrowthSimulation, count(seed))
             if [len(group.nodes) for group in simulation.groups] == [1, 1]
         )
         self.simulation.nemesis.is_healed = True  # disables faults after membership change steps
@@ -146,48 +145,16 @@ class LeavingMachinesTest(MachinesTestCase):
 class DyingNewcomerTest(MachinesTestCase):
     """A single machine grows to three, and one of the newcomers dies."""
 
-    def promote(self, known_level: int = LATEST) -> None:
-        """Let two machines join, and stop when the managers have promoted them in their own group."""
-        self.begin(0, known_level)
+    def test_a_dead_machine_gets_no_vote(self) -> None:
+        """It dies when the managers have promoted both newcomers in their own group."""
+        self.begin(0)
         self.grow(2)
         self.simulation._begin_to_join()
         state = self.simulation.managers.leader.replica.state_machine
         self.wait(lambda: state.slots[MANAGERS, 1].is_catching_up)
-
-    def check_dead_machine_gets_no_vote(self, known_level: int) -> None:
-        self.promote(known_level)
         self.lose(1)
         self.assertNotIn(1, self.votes()[0])
         self.remove(1)
-
-    def test_a_dead_machine_gets_no_vote(self) -> None:
-        self.check_dead_machine_gets_no_vote(LATEST)
-
-    def test_a_dead_machine_gets_no_vote_at_level_4(self) -> None:
-        self.check_dead_machine_gets_no_vote(4)
-
-    def test_the_simulator_loses_no_newcomer_while_an_older_level_has_left_two_voters(self) -> None:
-        """The level is raised between the two steps from one voter to three. Losing one of the two would be fatal."""
-        self.promote(4)
-        simulation, counts = self.simulation, self.simulation.world.counts
-        self.wait(lambda: simulation.managers.may_have_even_voters and simulation.is_membership_stable)
-        for node in simulation._of(0):
-            node.disk_image.layout = LATEST
-        simulation._lose_a_newcomer()
-        self.assertFalse(counts["growth: newcomer lost"])
-        for group in simulation.groups:
-            group.may_have_even_voters = False
-        simulation._lose_a_newcomer()
-        self.assertTrue(counts["growth: newcomer lost"], "nothing else stood in the way")
-
-    def test_level_4_changes_one_voter_at_a_time(self) -> None:
-        """Version 0.1.0 could not read a joint configuration."""
-        self.begin(0, 4)
-        self.grow(3)
-        counts = self.simulation.world.counts
-        self.assertEqual((counts["growth: 1 to 3 votes"], counts["growth: 2 to 3 votes"]), (0, 2))
-        self.remove(2)
-        self.assertEqual((counts["growth: 3 to 1 votes"], counts["growth: 2 to 1 votes"]), (0, 2))
 
     def check_death_at_its_vote(self, victim: int, group: int) -> None:
         """The victim dies when a group's leader has appended the entry that makes it a voter."""

@@ -53,19 +53,6 @@ class SimulationTest(SynchronousTestCase):
         self.assertEqual(notes, same)
         self.assertNotEqual(notes, others)
 
-    def test_ttls_are_probed_only_after_the_level_is_raised(self) -> None:
-        """An isolated replica can hold the upgrade up until just before the probes."""
-        simulation = GroupSimulation(152381794)
-        upgrades = simulation.faults.upgrades
-        upgrades.has_tried = True
-        held_up = self.patch(upgrades, "raise_level", lambda *level: None)
-        wind_down = simulation.expiry.wind_down
-        self.patch(simulation.expiry, "wind_down", lambda continues: wind_down(False))
-        self.patch(simulation, "_leave_one_behind", lambda with_ttls: simulation.world.later(1, held_up.restore))
-        self.patch(simulation, "_run_with_slow_disks", lambda: None)
-        simulation.run(152381794)
-        self.assertEqual(simulation.world.counts["expiry: probed on a healthy store"], 1)
-
     def test_a_crash_loses_the_commit_that_a_full_disk_refuses(self) -> None:
         image = FakeDisk()
         storage, disk = FakeStorage(image, Configuration(frozenset())), SimulatedDisk(World(0), lambda: None)

@@ -8,11 +8,9 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
 from madkv.client.coordination.watches import GroupWatch
-from madkv.levels import LATEST
 from madkv.limits import CHANGE_OVERHEAD_BYTES
 from madkv.raft.configuration import Member
 from madkv.server.backups import Backups
-from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.storage.sums import Audit
 from madkv.wire import codec
@@ -148,7 +146,6 @@ def server_leads_no_more(sandbox: Sandbox) -> None:
 def entry_has_two_changes(sandbox: Sandbox) -> None:
     """A transaction changes two keys in one log entry."""
     server = Server(sandbox)
-    server.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
     _, position = server.watch(None)
     changes = [Change(b"a", b"1"), Change(b"b", b"1")]
     server.replica.propose(single(TRANSACT, b"a", encode_transaction(ReadSet(), changes)), lambda outcome: None)
@@ -161,7 +158,6 @@ def entry_has_two_changes(sandbox: Sandbox) -> None:
 def backup_is_made(sandbox: Sandbox) -> None:
     """An operator backs up a group that has issued fencing tokens."""
     server = Server(sandbox)
-    server.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
     server.replica.propose(single(GRANT, b"k", encode_number(5000)), lambda outcome: None)
     token = server.fsm.leases.token
     server.tell(f"grants a lease with token {token}")

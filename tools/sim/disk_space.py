@@ -34,7 +34,7 @@ SMALL_FLUSHES = patch.object(disk_work, "TIGHT_FLUSH_ROWS", 3)
 
 
 class OutOfSpaceWorkload:
-    """Clients, and the faults that they run under. The group must be at the latest format level."""
+    """Clients, and the faults that they run under."""
 
     def __init__(
         self, group: Group, first_client: int, faults: Sequence[Callable[[], None]], heal: Callable[[], None]

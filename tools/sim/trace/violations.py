@@ -92,8 +92,6 @@ GUARANTEES = (
         "Entries stay in the log until their effects are in the tables on disk (7)",
         "A replica discards log entries whose effects are not on its disk yet.",
     ),
-    Guarantee(r"ran an older version", "The format level is raised only when every replica can read the new one"),
-    Guarantee(r"an older version", "An older version never sees data of a newer format level"),
     Guarantee(r"not its outcome", "A client receives the result of its own request (8)"),
     Guarantee(r"exclude each other", "A transaction commits only if its read set is unchanged"),
     Guarantee(r"a lease", "A lease lasts while it is renewed in time, and deletes only the keys attached to it"),
