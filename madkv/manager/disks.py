@@ -41,7 +41,7 @@ class Disks:
         for number, report in machines.items():
             slots = {p: slot for (p, n), slot in state.slots.items() if n == number and p != MANAGERS}
             files = report.files
-            if files is None:  # Release 0.4.0 does not report them.
+            if files is None:  # It has only just joined.
                 files = {each: 0 if slot.is_vacant else self.size(each) for each, slot in slots.items()}
             filling = [each for each, slot in slots.items() if slot.state != "registered"]
             unfilled = sum(max(0, SIZE_FACTOR * self.size(each) - files.get(each, 0)) for each in filling)

@@ -39,7 +39,7 @@ class Footprint:
         record = key_bytes + value_bytes + RECORD_OVERHEAD_BYTES
         if (per_page := (page_size - PAGE_HEADER_BYTES) // record) > 1:
             # When sorted keys split a page, its last record moves to the new one. Appends avoid that, but a restore
-            # cannot count on them: its keys may arrive below stored ones, and machines of version 0.5.0 do not append.
+            # cannot count on them: its keys may arrive below stored ones.
             pages = page_size // (per_page - 1)
         else:
             pages = -(-(record + PAGE_HEADER_BYTES) // page_size) * page_size

@@ -127,7 +127,7 @@ class TurnQueue:
         """
         turn = self.turns.get(owner)
         if turn is not None and turn.reply is not None:
-            # Older clients send one request per concurrent read. Each would displace the other, and be repeated.
+            # Concurrent requests for one turn would each displace the other, and be repeated.
             reply(True)
             return
         if turn is not None and turn.ranges != ranges:
