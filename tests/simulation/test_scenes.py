@@ -115,7 +115,7 @@ class SnapshotTest(SynchronousTestCase):
         """Otherwise every such pause would cost a snapshot, and each snapshot leaves more to catch up on."""
         scene = LoadedScene(
             flush_writes=40,
-            log_entries_kept=1000,
+            log_entries_kept=250,
             chunk_bytes=4000,
             bounds=Bounds(append_bytes=5000, in_flight_bytes=5000, apply_bytes=10_000),
         )
@@ -126,7 +126,7 @@ class SnapshotTest(SynchronousTestCase):
         core = core_of(scene.first)
         progress = core.progress[scene.follower.member]
         scene.until(lambda: scene.replica(scene.first).counted["snapshots_sent"] == 1, 60)
-        self.assertGreater(core.commit_index - progress.match_index, 1000)
+        self.assertGreater(core.commit_index - progress.match_index, 250)
         scene.cut(scene.follower)
         scene.run_for(1)
         scene.network.cut.clear()
@@ -176,9 +176,10 @@ class HangingDiskTest(SynchronousTestCase):
         scene.run_for(20)
         self.assertGreater(scene.answers["done"] - done, 900)
         self.assertEqual(core_of(scene.first).term, term, "it does not campaign")
+        missed = core_of(scene.leader).commit_index
         scene.first.disk.resume()
         scene.run_for(5)
-        self.assertGreater(scene.replica(scene.first).state_machine.last_applied, 1000)
+        self.assertGreater(scene.replica(scene.first).state_machine.last_applied, missed)
 
     def test_a_leader_stalled_on_a_table_flush_is_replaced(self) -> None:
         """Only a table flush hangs, so the entries queued behind it are not even in flight."""

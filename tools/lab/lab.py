@@ -73,6 +73,7 @@ class Lab:
         self.world = World(session.seed, clock_error=0.0)
         self.network = SlowNetwork(self.world)
         self.group = Servers(self.world, self.network, session.replicas, COMPACTING if session.compaction else TUNING)
+        self.group.skips_migration = True
         self.groups = [self.group]
         self.configuration = self.group.first_configuration
         """The membership according to the most recent leader."""

@@ -3,6 +3,7 @@
 import tarfile
 from pathlib import Path
 
+from madkv.levels import FLOOR
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.force_new_cluster import force_new_cluster
 from madkv.manager.placement import ClusterFSM
@@ -39,6 +40,8 @@ def group_gets_two_votes(sandbox: Sandbox) -> None:
     now, wanted = Configuration(frozenset(MEMBERS[:1])), Configuration(frozenset(MEMBERS))
     ready: set[Member] = set()
     for member in MEMBERS:
+        ready.add(member)
+        sandbox.tell(f"replica {member.replica} has all committed entries", who="s0")
         while (step := next_step(now, wanted, ready.__contains__)) is not None:
             before, now = now, step
             new = sorted(now.voters - before.voters)
@@ -49,18 +52,11 @@ def group_gets_two_votes(sandbox: Sandbox) -> None:
                 raise GuaranteeViolated(
                     "Only a caught-up replica becomes a voter", f"replica {new[0].replica} lacks entries"
                 )
-            if len(new) > 1:
+            if len(new) > 1 and not now.is_joint:
                 raise GuaranteeViolated(
                     "Majorities of consecutive configurations overlap",
                     "replica 0 alone, and the two others without it, can both commit",
                 )
-        ready.add(member)
-        sandbox.tell(f"replica {member.replica} has all committed entries", who="s0")
-    ready.add(MEMBERS[2])
-    while (step := next_step(now, wanted, ready.__contains__)) is not None:
-        if len(step.voters - now.voters) > 1:
-            raise GuaranteeViolated("Majorities of consecutive configurations overlap")
-        now = step
 
 
 def joining_machine_loses_its_disk(sandbox: Sandbox) -> None:
@@ -126,7 +122,7 @@ def copy_goes_on_alone(sandbox: Sandbox) -> None:
 def _bootstrapped() -> ClusterFSM:
     fsm = ClusterFSM()
     founding = BootstrapCluster(Settings(1, (("kv0", 3777),)), Configuration(frozenset(MEMBERS[:1])), ((b"", 0),))
-    operations: list[Operation] = [RaiseLevel(4), founding, Register(0, 0, DISKS[0], ())]
+    operations: list[Operation] = [RaiseLevel(FLOOR), founding, Register(0, 0, DISKS[0], ())]
     for index, operation in enumerate(operations, 1):
         fsm.apply(index, 0, operation)
     return fsm

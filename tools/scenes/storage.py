@@ -4,24 +4,24 @@
 are recorded. A power loss is simulated after each of them, discarding everything that was not synced.
 """
 
-import json
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import suppress
+from contextlib import closing, suppress
 from multiprocessing import get_context
 from pathlib import Path
 from shutil import copy, rmtree
 from typing import Any
 from unittest import mock
 
+import attrs
+
 from madkv.errors import MadKVError
-from madkv.levels import LEVEL_KEY, encode_level
+from madkv.levels import FLOOR
 from madkv.raft.log import RaftLog
 from madkv.raft.messages import Entry, EntryKind
-from madkv.state.operations import RaiseLevel, encode
 from madkv.storage.batch import Batch, Table
-from madkv.storage.directory.directory import DATA_FILE, IDENTITY_FILE
+from madkv.storage.directory.directory import DATA_FILE, IDENTITY_FILE, read_identity
 from madkv.storage.durable import DurableStorage
 from madkv.storage.snapshot import PAIRS, records_of
 from tools.common.entry_point import need_linux
@@ -41,7 +41,7 @@ STEPS_SHOWN = 8
 """Steps shown before the failing power loss."""
 KEY = b"k"
 ENTRIES = tuple(Entry(index, 1, EntryKind.OPERATION, b"%d" % index) for index in (1, 2))
-RAISING = Entry(3, 1, EntryKind.LEVEL, encode(0, RaiseLevel(2)))
+OLD_LEVEL = FLOOR - 1
 SURVIVES = "Acknowledged writes survive a power loss (persistent state in Figure 2)"
 SNAPSHOT = "A snapshot names the last entry that it includes (last included index in Figure 13)"
 LAYOUT = "An older version never sees data of a newer format level"
@@ -198,48 +198,45 @@ def snapshot_is_opened_during_a_write(sandbox: Sandbox) -> None:
         store.close()
 
 
-def power_is_cut_when_the_level_is_raised(sandbox: Sandbox) -> None:
-    """Power is lost just before the store marks its directory with a newer format level."""
-    store = open_store(sandbox.path, sync=False)
-    take(store, Batch(entries=ENTRIES))
-    sandbox.tell("writes entries 1 to 2")
-    sandbox.tell("starts writing entry 3, which raises the format level to 2")
+def power_is_cut_when_the_layout_is_raised(sandbox: Sandbox) -> None:
+    """Power is lost just before the store marks an older version's directory with a newer format level."""
+    store = _open_old_store(sandbox)
+    sandbox.tell("starts writing entries 1 to 2")
     with mock.patch.object(DurableStorage, "_raise_layout", side_effect=_PowerLoss), suppress(_PowerLoss):
-        store.write(Batch(entries=(RAISING,)))
+        store.write(Batch(entries=ENTRIES))
     store.close()
-    sandbox.tell("loses power when it is about to mark the directory", Kind.FAULT)
-    _start_the_first_version(sandbox, sandbox.path)
+    sandbox.tell("loses power before it can acknowledge them", Kind.FAULT)
+    with closing(open_store(sandbox.path, sync=False)) as store:
+        if store.last_index:
+            _start_the_older_version(sandbox)
 
 
-def snapshot_of_a_newer_level_is_installed(sandbox: Sandbox) -> None:
-    """A store at format level 1 installs a level 2 snapshot. The operator then starts the first version on it."""
-    source = open_store(sandbox.path / "source", sync=False)
-    take(source, Batch(entries=(*ENTRIES, RAISING), sessions={LEVEL_KEY: encode_level(2)}, applied_index=3))
-    reader = source.open_snapshot()
-    store = open_store(sandbox.path / "store", sync=False)
-    take(store, Chunk(reader.head, 0, reader.chunk))
-    sandbox.tell("receives a snapshot of format level 2", Kind.SNAPSHOT)
-    take(store, reader.head)
-    sandbox.tell("switches to the snapshot", Kind.SNAPSHOT)
-    reader.close()
-    source.close()
-    store.close()
-    _start_the_first_version(sandbox, sandbox.path / "store")
+def snapshot_reaches_an_old_directory(sandbox: Sandbox) -> None:
+    """A store in an older version's directory receives a snapshot. The operator then starts that version again."""
+    with closing(_open_old_store(sandbox)) as store, closing(open_store(sandbox.path / "source", sync=False)) as source:
+        take(source, Batch(entries=ENTRIES, pairs={KEY: b"2"}, applied_index=2))
+        with closing(source.open_snapshot()) as reader:
+            take(store, Chunk(reader.head, 0, reader.chunk))
+    sandbox.tell("writes the first part of a snapshot", Kind.SNAPSHOT)
+    _start_the_older_version(sandbox)
 
 
-def _start_the_first_version(sandbox: Sandbox, path: Path) -> None:
-    """Check whether the first version would open a directory that contains newer data."""
-    layout = json.loads((path / IDENTITY_FILE).read_text())["layout"]
-    store = open_store(path, sync=False)
-    try:
-        has_entry = store.term_of(RAISING.index) is not None
-        is_newer = has_entry or any(key == LEVEL_KEY for key, _ in store.sessions())
-    finally:
-        store.close()
-    opens = "opens the directory" if layout == 1 else f"refuses the directory: it is marked with level {layout}"
-    sandbox.tell(f"is started with the first version, which {opens}", Kind.ROLE)
-    if is_newer and layout == 1:
-        raise GuaranteeViolated(LAYOUT, "The directory has data of format level 2, and is marked with level 1.")
+def _open_old_store(sandbox: Sandbox) -> DurableStorage:
+    """Open an empty store that a version without the floor level has created."""
+    with closing(open_store(sandbox.path, sync=False)) as store:
+        identity = attrs.evolve(store.identity, layout=OLD_LEVEL)
+    (sandbox.path / IDENTITY_FILE).write_text(identity.to_json())
+    sandbox.tell(f"is upgraded from a version that knows the format levels up to {OLD_LEVEL}", Kind.ROLE)
+    return open_store(sandbox.path, sync=False)
+
+
+def _start_the_older_version(sandbox: Sandbox) -> None:
+    """Check that the older version would refuse the directory, to which this one has written."""
+    layout = read_identity(sandbox.path).layout
+    opens = "opens the directory" if layout == OLD_LEVEL else f"refuses the directory: it is marked with level {layout}"
+    sandbox.tell(f"is started with the older version, which {opens}", Kind.ROLE)
+    if layout == OLD_LEVEL:
+        raise GuaranteeViolated(LAYOUT, f"The directory has data of level {FLOOR}, and is marked with level {layout}.")
 
 
 def two_writes_are_under_way(sandbox: Sandbox) -> None:
@@ -271,7 +268,7 @@ class _PowerLoss(Exception):
 SCRIPTS = (
     power_is_cut,
     snapshot_is_opened_during_a_write,
-    power_is_cut_when_the_level_is_raised,
-    snapshot_of_a_newer_level_is_installed,
+    power_is_cut_when_the_layout_is_raised,
+    snapshot_reaches_an_old_directory,
     two_writes_are_under_way,
 )

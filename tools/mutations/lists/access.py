@@ -152,7 +152,7 @@ MUTATIONS: ByTitle = {
                     "has_rights = self._update_rights(assignment)\n",
                     "has_rights = self._fsm.ownership.epoch and self._update_rights(assignment)\n",
                 ),
-                ("and self._update_rights(assignment)  #", "and True  #"),
+                ("self._update_rights(assignment)  #", "True  #"),
             ],
         ),
     ],

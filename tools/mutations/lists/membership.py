@@ -46,11 +46,6 @@ MUTATIONS: ByTitle = {
             "raft/state.py",
             [(" and not self.configuration.is_joint", "")],
         ),
-        (
-            "a joint configuration below format level 5",
-            "node/membership.py",
-            [("replica.core, self._host.fsm.level >= JOINT_CONSENSUS_LEVEL", "replica.core, True")],
-        ),
     ],
     "a membership change that depends on a dead machine": [
         ("a learner never campaigns", "raft/core.py", [("self._blocks_election = True", "pass")]),

@@ -58,7 +58,7 @@ MUTATIONS: ByTitle = {
         (
             "a session records InvalidArgument for kinds below 14",
             "wire/writes.py",
-            [("or (isinstance(error, InvalidArgument) and ", "or isinstance(error, InvalidArgument) or (")],
+            [("if self.level >= _RECORDS_INVALID_LEVEL else", "if True else")],
         ),
     ],
 }

@@ -9,6 +9,8 @@ INSTALLED = """        with self.file.commit() as txn:
             self._meta_table.put_meta(txn, self._meta_with(head))
 """
 
+RAISE_LAYOUT = "        self._raise_layout(self._layout_for(batch))\n"
+
 MUTATIONS: ByTitle = {
     "LMDB opened with sync=False": [("LMDB with sync off", "data_file.py", [(" sync=sync,", " sync=False,")])],
     "LMDB opened with metasync=False": [
@@ -120,13 +122,14 @@ MUTATIONS: ByTitle = {
             "layout raised after the commit",
             "durable.py",
             [
-                ("        if (layout := self._layout_for(batch)) > 1:\n            self._raise_layout(layout)\n", ""),
+                (RAISE_LAYOUT, ""),
                 (
                     "        self._first_stored = first_kept\n        if",
-                    "        self._raise_layout(self._layout_for(batch))\n        self._first_stored = first_kept\n        if",
+                    RAISE_LAYOUT + "        self._first_stored = first_kept\n        if",
                 ),
             ],
         ),
-        ("layout not raised for a newer snapshot", "durable.py", [("        self._raise_layout(head.level)\n", "")]),
+        ("layout not raised before a write", "durable.py", [(RAISE_LAYOUT, "")]),
+        ("layout not raised for a newer snapshot", "durable.py", [("self._raise_layout(head.level)", "pass")]),
     ],
 }

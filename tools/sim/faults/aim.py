@@ -27,6 +27,7 @@ OCCASIONS: dict[str, Callable[[Message], bool]] = {
     "a new leader's first entry": _carries(EntryKind.NOOP),
     "a write": _carries(EntryKind.OPERATION),
     "a membership change": _carries(EntryKind.CONFIGURATION),
+    "a rise of the format level": _carries(EntryKind.LEVEL),
     "an acknowledgement": lambda message: isinstance(message, AppendReply),
     "a mismatch of logs": lambda message: isinstance(message, AppendRefusal),
     "a confirmation of the leader": lambda message: isinstance(message, HeartbeatReply),
@@ -35,6 +36,7 @@ OCCASIONS: dict[str, Callable[[Message], bool]] = {
     "the end of a snapshot": lambda message: isinstance(message, SnapshotChunk) and message.done,
 }
 """Each is recognised by a message in flight."""
+IN_A_MIGRATION = "a new leader's first entry", "a rise of the format level"
 
 
 class Aim:

@@ -42,6 +42,7 @@ class Rule(Enum):
     ONE_ANSWER = "A running replica answers each request exactly once, and then keeps nothing of it"
     RESTORED_STATE = "A restart or a snapshot restores exactly the state that was saved (7)"
     WATCH_HISTORY = "A replica that accepts a watch's position has every change after it"
+    MIGRATION = "A leader raises the fencing tokens and then the format level, before it appends any other operation"
     HASH_ORDER = "The same log gives the same outcomes and tables in every process (2)"
 
 

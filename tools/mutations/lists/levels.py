@@ -1,0 +1,49 @@
+"""Mutations of the migration to the floor level, and of the guards between versions."""
+
+from tools.mutations.mutation import ByTitle
+
+PROPOSER, MIGRATION = "replica/proposer.py", "replica/migration.py"
+TOKEN_FIRST = "[WriteBatch((write,)), RaiseLevel(FLOOR)]"
+
+MIGRATIONS: ByTitle = {
+    "a group that runs below the floor level": [
+        (
+            "a leader appends before it has migrated",
+            "replica/replica.py",
+            [("if self._proposer.is_migrating:", "if False:")],
+        ),
+        ("skipped after a failed append", PROPOSER, [("self._core.log.last_index < last_index", "False")]),
+        ("never retried after a failed append", PROPOSER, [("if self.has_applied_own_entry:", "if False:")]),
+        ("decided before the old entries are applied", PROPOSER, [("if self.has_applied_own_entry:", "if True:")]),
+    ],
+    "fencing tokens that a restored store issues again": [
+        ("the tokens are not raised", MIGRATION, [(TOKEN_FIRST, "[RaiseLevel(FLOOR)]")]),
+        ("the tokens are raised after the level", MIGRATION, [(TOKEN_FIRST, TOKEN_FIRST + "[::-1]")]),
+    ],
+}
+
+VERSIONS: ByTitle = {
+    "two versions that shut each other out": [
+        ("a machine starts beside an old one", "machine/decision.py", [("if answer.is_too_old and ", "if False and ")]),
+        ("a daemon starts beside an old one", "node/daemon.py", [("if identity.layout >= FLOOR:", "if True:")]),
+        (
+            "chunks of level 1 are refused",
+            "wire/peer.py",
+            [("_BY_NUMBER[_LEVEL_1_CHUNK_KIND] = _BY_KIND[SnapshotChunk]\n", "")],
+        ),
+        ("chunks below level 5 need a size", "wire/peer.py", [("if level >= _SIZE_LEVEL:", "if True:")]),
+        (
+            "the level is raised while a member is old",
+            "replica/group_level.py",
+            [("elif answer < level:", "elif False:")],
+        ),
+        (
+            "the newest level's limits apply at every level",
+            "state/state_machine.py",
+            [
+                ("Sessions(session_limits[1])", "Sessions(session_limits[max(session_limits)])"),
+                ("limits = self._session_limits[level]", "limits = self._session_limits[max(self._session_limits)]"),
+            ],
+        ),
+    ],
+}
