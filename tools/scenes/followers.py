@@ -65,8 +65,8 @@ def message_comes_twice(scene: Scene) -> None:
         and (isinstance(message, AppendReply) or (isinstance(message, Append) and bool(message.entries)))
     )
     assert leader.replica is not None
-    for value in (b"first", b"second"):
-        leader.replica.propose(single(PUT, KEY, value), lambda outcome: None)
+    leader.replica.propose(single(PUT, KEY, b"first"), lambda outcome: None)
+    leader.replica.propose(OpenSession(CLIENT_ID), lambda outcome: None)  # A second write would share the entry.
     scene.run_for(3 * BROADCAST_AFTER_SECONDS)  # The leader may first try the isolated follower.
     network.release(lambda message: isinstance(message, Append))
     assert scene.run_for(SOON_SECONDS, lambda: core_of(follower).log.stable_index > first), "clients make no progress"

@@ -18,7 +18,7 @@ MUTATIONS: ByTitle = {
         (
             "a server registered with the certificate of another one",
             "manager/service.py",
-            [("        self.authoriser.check_registration(partition, replica)\n", "")],
+            [("self.authoriser.check_registration(*place)\n        self.prioritise", "self.prioritise")],
         ),
     ],
     "a client's certificate that joins as a machine": [
