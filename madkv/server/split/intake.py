@@ -47,7 +47,7 @@ class Intake:
         if not fsm.ownership.epoch:
             raise Busy("the new partition is starting")
         if b"epoch" not in box:
-            return codec.fields(numbered=True)  # 0.11.0 reads this
+            return codec.fields(numbered=True)
         try:
             operation = Ingest(codec.take_integer(box, b"epoch"), codec.take_blob(box, b"records"))
         except ValueError as error:
