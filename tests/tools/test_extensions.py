@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 
@@ -47,7 +46,6 @@ async def test_append_counts_once(face):
 
 def patched(copy, name):
     copy_project(copy)
-    shutil.copy(ROOT / "CHANGELOG.md", copy)
     subprocess.run(["git", "apply", f"docs/learn/{name}.patch"], cwd=copy, check=True)
     return copy
 
