@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from madkv.errors import Denied
+from madkv.levels import FLOOR
 from tests.gateway.programs import patient
 from tests.processes import ROOT, madkv
 from tests.released.content import DAY_SECONDS
@@ -130,6 +131,7 @@ def verify(root: Path) -> None:
         run(None, "check", machines.directory(0))
         machines.start([0], None, *declarations(root))
         machines.wait_until_healthy()
+        machines.wait_for_level(FLOOR)
         with client_with(root / "web"), gateway(None, FIRST, root / "gateway.log") as call:
             verify_values(call, FLUSHED, LOGGED)
         enrol(None, root / "web-again", ["--secret-file", f"{root}/web.secret"])

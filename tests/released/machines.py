@@ -12,6 +12,7 @@ from typing import Any, Self
 from unittest import mock
 
 from madkv.local.cluster import STATE
+from madkv.status import health
 from madkv.storage.files import length
 from tests.processes import ROOT, madkv, madkv_command, patient_queries, wait_until_it_survives
 from tools.harness import forking, machines, released
@@ -58,6 +59,7 @@ class Machines:
     def __enter__(self) -> Self:
         self._patches.enter_context(mock.patch.dict(os.environ))
         self._patches.enter_context(patient_queries())
+        self._patches.enter_context(mock.patch.object(health, "FLOOR", 1))  # Let an old release count as healthy.
         self.root.mkdir(exist_ok=True)
         self._launcher.prepare()
         if self.tls:
@@ -119,6 +121,12 @@ class Machines:
             self._launcher.process(self._ids[number]).terminate()
             assert self.wait_for_exit(number) == 0, self._launcher.said()
 
+    def restart(self, numbers: Sequence[int], installed: Path | None) -> None:
+        """Stop all these machines, start them with another version, and wait until the store is healthy."""
+        self.stop(*numbers)
+        self.start(numbers, installed)
+        self.wait_until_healthy()
+
     def wait_for_exit(self, number: int) -> int:
         """Wait until a machine has exited, and return its status."""
         status = self._launcher.process(self._ids[number]).wait(WAIT_SECONDS_MAX)
@@ -146,6 +154,10 @@ class Machines:
         wait_until(is_healthy, lambda: f"{self.status()}\n{self._launcher.said()}")
         if len(self.addresses) >= 3:
             wait_until_it_survives(self.managers, (len(self.addresses) - 1) // 2)
+
+    def wait_for_level(self, level: int) -> None:
+        """Wait until every node has applied this format level, and none a higher one."""
+        wait_until(lambda: {node.get("level") for node in self.status().get("nodes", ())} == {level}, self.status)
 
     def _is_starting(self, number: int) -> bool:
         """A machine answers `status` before it has written its address, without which `invite` finds no store."""

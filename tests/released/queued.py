@@ -12,6 +12,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+from madkv.levels import FLOOR
 from tests.released.declared import gateway, verify_values, write_values
 from tests.released.directories import add_file
 from tests.released.machines import Machines, program, run
@@ -54,6 +55,7 @@ def main() -> None:
         with Machines(Path(sys.argv[1]), ADDRESSES[:1], tls=False) as machines:
             machines.start([0], None)
             machines.wait_until_healthy()
+            machines.wait_for_level(FLOOR)
             verify(machines.managers, machines.root)
     elif not ARCHIVE.exists():
         with tempfile.TemporaryDirectory(prefix="madkv-stores-") as scratch:

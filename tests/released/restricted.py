@@ -23,6 +23,7 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Denied
+from madkv.levels import FLOOR
 from madkv.pki.machine_certificates import MachineCertificates
 from madkv.state.state_machine import StateMachine
 from tests.processes import ROOT, madkv
@@ -153,6 +154,7 @@ def verify(root: Path) -> None:
         verify_owners(machines.directory(0) / "s0.0", receipts)
         machines.start([0], None)
         machines.wait_until_healthy()
+        machines.wait_for_level(FLOOR)
         assert machines.status()["cluster"] == manifest["cluster"]
         for name, prefix in PROGRAMS.items():
             verify_rights(root, name, receipts[prefix])

@@ -18,6 +18,7 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Denied
+from madkv.levels import FLOOR
 from tests.processes import ROOT, madkv
 from tests.released import content
 from tests.released.declared import gateway, verify_values, write_values
@@ -126,6 +127,7 @@ def verify(root: Path) -> None:
             assert done.returncode == 0, done
         machines.start(range(len(ADDRESSES)), None)
         machines.wait_until_healthy()
+        machines.wait_for_level(FLOOR)
         status = machines.status()
         recorded = manifest["placement"]
         # Up to 0.9.0, the status repeated an address for each vacant slot.

@@ -120,5 +120,5 @@ class MixedCluster(Cluster):
         return super().program(node) if node in self.upgraded else twistd(self.installed)
 
     def bound(self, node: NodeId) -> list[str]:
-        """Return the listen address option, except for the released version, which lacks it."""
-        return super().bound(node) if node in self.upgraded else []
+        """Return the listen address option, except for the first release, which lacks it."""
+        return super().bound(node) if node in self.upgraded or self.installed.name != RELEASED else []
