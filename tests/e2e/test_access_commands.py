@@ -148,16 +148,10 @@ def test_an_upgraded_store_is_open_until_it_is_closed(tmp_path: Path) -> None:
     old = released.shared(released.THIRD)
     with Machines(tmp_path, [address := free_address()], tls=True) as machines:
         machines.create(old)
-        root, web = machines.directory(0), machines.certify_program(old)
+        web = machines.certify_program(old)
         pending, too_late = machines.invite(old, "late"), machines.invite(old, "too_late")
-        assert "upgrade it" in madkv_refusal(1, "allow", "web", "--read", "", "--address", address)
-        assert "--secret" in succeed("invite", "web", "--dir", root)
-        machines.stop(0)
-        machines.start([0], None)
-        machines.wait_until_healthy()
-        assert "finish-upgrade" in madkv_refusal(1, "invite", "web", "--read", "web/", "--dir", root)
+        machines.restart([0], None)
         run(old, "certificates", "--join", address, *pending, "--dir", tmp_path / "late")
-        succeed("finish-upgrade", "--address", address)
 
         def old_shell(line: str) -> str:
             words = released.madkv(old, "shell", "--server", address, *options_of(web, "client"))

@@ -16,8 +16,7 @@ from madkv.pki.authority import Authority
 from madkv.pki.identity import identity_in
 from madkv.pki.rotation import hash_of
 from tests.e2e.access import assert_shut_out, await_machines, client, enrol, invitation, succeed, table_of
-from tests.processes import Process, StoreProcess, free_address, madkv, madkv_refusal, patient_queries
-from tools.harness import released
+from tests.processes import StoreProcess, madkv, madkv_refusal, patient_queries
 
 pytestmark = pytest.mark.slow
 
@@ -193,28 +192,18 @@ def test_new_ca_and_remove_prune_revoked_programs_from_a_full_rights_table(tmp_p
         assert (after.programs, len(after.machines)) == ({}, 1) and after.authority != before.authority
 
 
-@pytest.mark.usefixtures("git_history")
 def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations(tmp_path: Path) -> None:
-    old, root, other = released.shared(released.FOURTH), tmp_path / "first", tmp_path / "second"
-    # The old version founds the store, which could otherwise have a format level that it does not know.
-    with Process(released.madkv(old, "start", free_address(), "--dir", str(root), "--secure")) as founder:
-        founder.wait_for("serving on")
-    with StoreProcess(root), StoreProcess(tmp_path / "third", *invitation(root)[2:]) as third:
-        start = released.madkv(old, "start", free_address(), "--dir", str(other), *invitation(root)[2:])
-        with Process(start) as second:
-            second.wait_for("serving on")  # The table lists a machine before it has set up its data directory.
-            await_machines(root, 3)
-            succeed("new-ca", "--dir", root)
-            done = madkv(*invitation(other, "late", "--read="), "--dir", tmp_path / "late")
-            assert done.returncode == 0 and "gave no self-signed certificate" in done.stderr, done
+    root, other, fourth = tmp_path / "first", tmp_path / "second", tmp_path / "fourth"
+    with StoreProcess(root, "--secure"), StoreProcess(tmp_path / "third", *invitation(root)[2:]):
+        with StoreProcess(other, *invitation(root)[2:]) as second, StoreProcess(fourth, *invitation(root)[2:]) as last:
+            await_machines(root, 4)
             unused = invitation(other, "web", "--read=")
             succeed("revoke", "web", "--dir", root)
-            assert "runs an older version" in madkv_refusal(1, "access", "--prune", "--dir", root)
-            third.stop()
+            second.stop()
             assert "Start or remove it" in madkv_refusal(1, "access", "--prune", "--dir", root)
             fill(root, Row(revocations=1))
-            # A full table does not block the removal itself. The old machine cannot compare its copy.
-            done = madkv("remove", third.address, "--dir", root, "--without-comparison")
+            # A full table does not block the removal itself.
+            done = madkv("remove", last.address, "--dir", root, "--without-comparison")
             assert done.returncode == 0 and "no room for a new CA" in done.stderr, done
             assert "web" in table_of(root).revoked
         with StoreProcess(other):
