@@ -141,12 +141,12 @@ def test_a_comparison_that_is_interrupted_changes_nothing(store, restarted, monk
     assert "2 machines are left" in madkv(*store.removal).stdout
 
 
-def test_machines_that_do_not_know_the_comparison_are_removed_only_without_it(store, monkeypatch, capfd):
+def test_a_machine_is_removed_after_a_failed_comparison_only_without_it(store, monkeypatch, capfd):
     monkeypatch.setattr(compare, "RETRY_SECONDS", 0)
     monkeypatch.setattr(codec, "COMPARE", codec.COMPARE.replace(b"Compare", b"Unknown"))
     assert remove(store.machines[2].address, store.address) == 1
     said = capfd.readouterr().err
-    assert "too old" in said and "--without-comparison" in said
+    assert "--without-comparison" in said
     assert remove(store.machines[2].address, store.address, without_comparison=True) == 0
 
 
