@@ -24,6 +24,7 @@ from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, Rest, blob, blob_of_parts, field, join_blob, parse_boxes, split_blob
 from madkv.wire.commands import COMMANDS
 from tools.fixtures.peers import hello_fields
+from tools.fixtures.writes import session_fields
 
 END = b"\0\0"
 INTERESTING_BLOBS = [0, 1, 65_534, 65_535, 65_536, 131_070, 131_071, MIB]
@@ -406,7 +407,7 @@ def test_session_commands_match_their_declarations(client_id: bytes, session: in
     st.none() | st.tuples(numbers.filter(bool), st.integers(10, 2**40), st.integers(1, 10)),
 )
 def test_writes_match_their_declarations(key: bytes, value: bytes, carried: tuple[int, int, int] | None) -> None:
-    extra = codec.session_fields(*carried) if carried else b""
+    extra = session_fields(*carried) if carried else b""
     named = dict(zip(("session", "sequence", "floor"), carried, strict=True)) if carried else {}
     for command, arguments in (
         (commands.Put, {"key": key, "value": value}),

@@ -18,6 +18,7 @@ from random import Random
 from madkv.model.addresses import parse_address
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
+from tools.fixtures.writes import session_fields
 
 THREADS_PER_PORT = 2
 IO_SECONDS_MAX = 2.0
@@ -116,7 +117,7 @@ class Payload:
             lambda: self._call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION)),
             lambda: self._call(codec.OPEN_SESSION, field(b"client_id", self._random.randbytes(16))),
             lambda: self._call(codec.PUT, key + value),
-            lambda: self._call(codec.SWAP, key + value + codec.session_fields(SESSION, 7, 3)),
+            lambda: self._call(codec.SWAP, key + value + session_fields(SESSION, 7, 3)),
             lambda: self._call(codec.DELETE, key),
             lambda: self._call(codec.GET, key),
             lambda: self._call(codec.SCAN, field(b"start", b"garbage") + field(b"end", b"garbagf")),

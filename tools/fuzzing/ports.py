@@ -34,6 +34,7 @@ from tools.fixtures.managers import SETTINGS, Manager, register_fields
 from tools.fixtures.peers import CLUSTER, hello_fields, member, raft_box, snapshot_piece
 from tools.fixtures.replicas import Alone, started_replica
 from tools.fixtures.servers import server_factory
+from tools.fixtures.writes import session_fields
 from tools.fuzzing.draw import Draw
 from tools.fuzzing.wire import drawn_box
 
@@ -210,7 +211,7 @@ def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory)
             else:
                 sequence += 1
                 fields = field(b"key", HONEST) + blob(b"value", b"%d" % sequence)
-                answer = honest.call(codec.SWAP, fields + codec.session_fields(session, sequence, sequence))
+                answer = honest.call(codec.SWAP, fields + session_fields(session, sequence, sequence))
                 assert codec.take_value(answer) == (b"%d" % (sequence - 1) if sequence > 1 else None)
             fuzzed.check_responses()
             if fuzzed.is_dropped:
