@@ -65,7 +65,7 @@ class Migration:
             raise RuleViolation(Rule.MIGRATION, f"{what}, at format level {fsm.level}")
         if self._old_terms:
             self._counts[f"migration: from level {fsm.level}"] += 1
-        if fsm.level < TOKENS_LEVEL and isinstance(fsm, StateMachine) and any(replica._pairs.pairs()):
+        if fsm.level < TOKENS_LEVEL and isinstance(fsm, StateMachine) and any(replica._pairs.pairs(b"", None)):
             if not fsm.leases.token:
                 raise RuleViolation(Rule.MIGRATION, f"{what}, before the fencing tokens are raised")
             self._counts["migration: tokens raised"] += 1
