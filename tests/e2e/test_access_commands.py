@@ -150,8 +150,8 @@ def test_an_upgraded_store_is_open_until_it_is_closed(tmp_path: Path) -> None:
         machines.create(old)
         web = machines.certify_program(old)
         pending, too_late = machines.invite(old, "late"), machines.invite(old, "too_late")
-        machines.restart([0], None)
         run(old, "certificates", "--join", address, *pending, "--dir", tmp_path / "late")
+        machines.restart([0], None)
 
         def old_shell(line: str) -> str:
             words = released.madkv(old, "shell", "--server", address, *options_of(web, "client"))

@@ -102,9 +102,11 @@ class Machines:
         return found[0].split()
 
     def certify_program(self, installed: Path | None) -> Path:
-        """Invite a program, and return the directory with its certificate."""
+        """Invite a program unless that is done, and return the directory with its certificate."""
         directory = self.root / "program"
-        run(installed, "certificates", "--join", self.addresses[0], *self.invite(installed, "web"), "--dir", directory)
+        if not directory.exists():
+            secret = self.invite(installed, "web")
+            run(installed, "certificates", "--join", self.addresses[0], *secret, "--dir", directory)
         return directory
 
     def start(self, numbers: Iterable[int], installed: Path | None, *words: str) -> None:
