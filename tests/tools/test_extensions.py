@@ -28,6 +28,7 @@ import sys
 import pytest_twisted
 from twisted.internet.threads import deferToThread
 
+from madkv import BlockingClient
 from tests.client.cluster_in_process import FACES, ONE, ClientOf, Cluster
 
 
@@ -41,6 +42,11 @@ async def test_append_counts_once(face):
         command = [sys.executable, "-m", "madkv.client", "--managers", cluster.managers_text]
         lines = b"APPEND k hello world\\nAPPEND k c\\nGET k\\n"
         assert await deferToThread(subprocess.check_output, command, input=lines) == b"APPEND k 3\\nGET k abc\\n"
+
+
+def test_a_server_in_memory_has_the_level(server):
+    with BlockingClient(server.address) as store:
+        assert store.append("k", "ab") == 2
 """
 
 
