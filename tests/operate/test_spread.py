@@ -40,7 +40,7 @@ def test_one_machine_is_split_only_after_confirmation(tmp_path: Path) -> None:
         assert run(store.address, "split").endswith("to split it there: madkv split w\n")
         unconfirmed = madkv("split", "w", "--address", store.address)
         assert unconfirmed.returncode == 1 and "add --yes" in unconfirmed.stderr
-        assert "cannot be undone" in unconfirmed.stdout and "published" in unconfirmed.stdout
+        assert "cannot be undone" in unconfirmed.stdout and "AMP scripts" in unconfirmed.stdout
         assert servers_in(tmp_path / "store") == ["s0.0"]
 
         with BlockingClient(store.address) as client, client.lock("web/lock") as lock:
