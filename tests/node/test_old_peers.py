@@ -1,0 +1,39 @@
+"""A separate daemon beside nodes that lack the floor of the format levels. tests/e2e tries that with real releases."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from madkv.levels import FLOOR
+from madkv.node.daemon import _VersionCheck
+from madkv.status import query
+from madkv.storage.directory.directory import IDENTITY_FILE, Identity
+
+OLD = {"cluster": "ours", "known_level": FLOOR - 1}
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    def start(layout, status):
+        (tmp_path / IDENTITY_FILE).write_text(Identity("ours", "s0", bytes(16), layout).to_json())
+        monkeypatch.setattr(query, "ask_statuses", lambda addresses, files: [status])
+        check = _VersionCheck(SimpleNamespace(tls_files=None, refuse=sys.exit), tmp_path, [("kv0", 3666)])
+        check.startService()
+        return check
+
+    return start
+
+
+def test_a_daemon_with_an_old_directory_refuses_to_start_beside_an_old_node(start):
+    with pytest.raises(SystemExit, match=r"kv0:3666 runs MadKV 0\.6\.0 or older"):
+        start(FLOOR - 1, OLD)
+
+
+@pytest.mark.parametrize(
+    ("layout", "status"),
+    [(FLOOR, OLD), (1, OLD | {"known_level": FLOOR}), (1, OLD | {"cluster": "theirs"}), (1, "")],
+    ids=["no way back", "recent node", "another cluster", "no response"],
+)
+def test_a_daemon_starts_otherwise(start, layout, status):
+    assert start(layout, status).running
