@@ -5,6 +5,7 @@ from enum import Enum, auto
 
 import attrs
 
+from madkv.levels import FLOOR
 from madkv.model.addresses import Address
 
 
@@ -45,6 +46,8 @@ class Answer:
     """Whether a SILENT peer is a machine that has not started its nodes yet."""
     published: tuple[Address, ...] = ()
     """The addresses that the NODE's cluster publishes for its nodes."""
+    level: int = FLOOR
+    """The format level of the NODE's group."""
     is_too_old: bool = False
     """Whether the NODE's version lacks the lowest format level that this version runs."""
 

@@ -120,6 +120,7 @@ class Peers:
             machines=len(managers),
             partition_ports=status.get("partition_ports", 0),
             published=tuple(parse_address(at) for at in slots.values() if at),
+            level=status.get("level", FLOOR),
             is_too_old=known_level(status) < FLOOR,
         )
 

@@ -94,10 +94,17 @@ class _VersionCheck(Service):
             return
         from madkv.status.query import ask_statuses, known_level  # Other starts need no client.
 
+        asked: set[str] = set()
         addresses = [show_address(each) for each in self._others]
-        for address, status in zip(addresses, ask_statuses(addresses, self._process.tls_files), strict=True):
-            if isinstance(status, dict) and status.get("cluster") == identity.cluster and known_level(status) < FLOOR:
-                self._process.refuse(too_old_to_run_beside(address))
+        while addresses:  # A manager names the other nodes.
+            asked.update(addresses)
+            named: set[str] = set()
+            for address, status in zip(addresses, ask_statuses(addresses, self._process.tls_files), strict=True):
+                if isinstance(status, dict) and status.get("cluster") == identity.cluster:
+                    if known_level(status) < FLOOR:
+                        self._process.refuse(too_old_to_run_beside(address))
+                    named.update(slot["address"] for slot in status.get("nodes", {}).values())
+            addresses = sorted(named - asked - {""})
 
 
 def daemon(

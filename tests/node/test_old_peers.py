@@ -16,8 +16,9 @@ OLD = {"cluster": "ours", "known_level": FLOOR - 1}
 @pytest.fixture
 def start(tmp_path, monkeypatch):
     def start(layout, status):
+        statuses = {"kv0:3666": status, "kv1:3777": OLD}
         (tmp_path / IDENTITY_FILE).write_text(Identity("ours", "s0", bytes(16), layout).to_json())
-        monkeypatch.setattr(query, "ask_statuses", lambda addresses, files: [status])
+        monkeypatch.setattr(query, "ask_statuses", lambda addresses, files: [statuses[at] for at in addresses])
         check = _VersionCheck(SimpleNamespace(tls_files=None, refuse=sys.exit), tmp_path, [("kv0", 3666)])
         check.startService()
         return check
@@ -28,6 +29,11 @@ def start(tmp_path, monkeypatch):
 def test_a_daemon_with_an_old_directory_refuses_to_start_beside_an_old_node(start):
     with pytest.raises(SystemExit, match=r"kv0:3666 runs MadKV 0\.6\.0 or older"):
         start(FLOOR - 1, OLD)
+
+
+def test_a_daemon_also_asks_the_nodes_that_a_manager_names(start):
+    with pytest.raises(SystemExit, match="kv1:3777 runs"):
+        start(1, OLD | {"known_level": FLOOR, "nodes": {"s0.1": {"address": "kv1:3777"}}})
 
 
 @pytest.mark.parametrize(
