@@ -6,7 +6,7 @@ lost, redeeming is idempotent: the file records the hash of the redeemer's publi
 then refused, that machine releases the invitation for reuse.
 
 An empty file beside it marks an invitation whose program still needs its row, because the managers were unavailable.
-It is not a JSON field, because version 0.1.0 rejects unknown fields, and a downgrade is still possible.
+It is not a JSON field, because 0.11.0 rejects unknown fields, and a rollback is possible.
 """
 
 import json
@@ -92,9 +92,7 @@ class Invitation:
 
     def write(self, path: Path) -> None:
         """Write the file durably."""
-        # Version 0.1.0 cannot read a count of revocations, and never runs in a store that has one.
-        fields = attrs.asdict(self, filter=lambda field, value: field.name != "revocations" or value is not None)
-        write_durably(path, json.dumps(fields) + "\n")
+        write_durably(path, json.dumps(attrs.asdict(self)) + "\n")
 
 
 def fingerprint(authority: x509.Certificate) -> bytes:
