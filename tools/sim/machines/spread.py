@@ -129,6 +129,9 @@ class SpreadSimulation(MachineSimulation):
 
     def _calm_down(self) -> None:
         self._is_calm = True
+        self._end_faults()
+
+    def _end_faults(self) -> None:
         for process in filter(None, [host.process for host in self.hosts]):
             process.crash_at_sync = 0  # or else it would pass a crash on to its new children
         self._heal()
@@ -225,9 +228,7 @@ class SpreadSimulation(MachineSimulation):
         if self._gone or self._may_shrink:
             return None
         self._wish(copies=3, repair_seconds=REPAIR_SECONDS_MIN)
-        self._heal()
-        for host in sorted(self._full, key=str):
-            self._free_disk(host)
+        self._end_faults()
         self._until(lambda: "" if self._is_formed and not self._wishes else "the store has not grown")
         self._may_shrink = True
         return self.world.rng.choice(self._live)
