@@ -19,7 +19,7 @@ from tools.harness import forking, machines, released
 
 WAIT_SECONDS_MAX = 120.0
 POLL_SECONDS = 0.2
-MACHINES_MAX = 4
+MACHINES_MAX = 6
 
 
 def wait_until(condition: Callable[[], object], describe: Callable[[], object]) -> None:
@@ -155,7 +155,7 @@ class Machines:
 
         wait_until(is_healthy, lambda: f"{self.status()}\n{self._launcher.said()}")
         if len(self.addresses) >= 3:
-            wait_until_it_survives(self.managers, (len(self.addresses) - 1) // 2)
+            wait_until_it_survives(self.managers, ((self.copies or len(self.addresses)) - 1) // 2)
 
     def wait_for_level(self, level: int) -> None:
         """Wait until every node has applied this format level, and none a higher one."""

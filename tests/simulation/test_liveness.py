@@ -15,7 +15,9 @@ pytestmark = pytest.mark.slow
         # Only about half of the seeds have readers that overlap without a gap, which is what would starve the Put.
         *[(Calls.put, Calls.read_at_participant, seed) for seed in range(8)],
         (Calls.long_function, Calls.write_at_coordinator, 0),
-        (Calls.long_function, Calls.write_at_coordinator, 2),  # a single adversary
+        # Only about a quarter of the seeds have commits that would starve these calls if they bypassed turns.
+        (Calls.long_function, Calls.write_at_coordinator, 5),
+        (Calls.get_many, Calls.write_at_coordinator, 10),
         *[
             (victim, adversary, seed)
             for victim, adversary in (
