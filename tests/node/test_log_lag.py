@@ -101,6 +101,18 @@ def test_the_heartbeats_that_a_paused_follower_finds_do_not_make_it_ready(store,
     assert stays_unready(store, machine)
 
 
+def test_heartbeats_alone_do_not_make_a_follower_ready_after_a_silence(store, monkeypatch):
+    machine = store.machines[2]
+    host = machine.hosts[0]
+    receive = host.receive
+    monkeypatch.setattr(host, "receive", lambda message: None)
+    monkeypatch.setattr(host.replica.core, "tick", lambda: None)
+    store.run(READY_LAG_SECONDS_MAX + 1)
+    write(store, 2)
+    monkeypatch.setattr(host, "receive", lambda message: isinstance(message, Heartbeat) and receive(message))
+    assert stays_unready(store, machine)
+
+
 def test_a_follower_is_behind_from_the_first_chunk_even_after_a_short_absence(store, monkeypatch):
     host = store.machines[2].hosts[0]
     with monkeypatch.context() as patch:
