@@ -12,6 +12,7 @@ from typing import Any
 
 from twisted.internet import reactor
 
+from madkv.levels import LATEST
 from madkv.model.node_id import NodeId
 from madkv.model.partitions import PartitionMap
 from madkv.model.status import Status
@@ -57,8 +58,9 @@ def cluster(days: int = 300, down: tuple[NodeId, ...] = ()) -> dict[str, Any]:
         for replica in range(3):
             facts = {"role": "follower" if replica else "leader", "term": 2, "leader": 0, "commit": 120_000 + replica}
             facts |= {"applied": 120_000, "data_bytes": 9 << 20, "log_bytes": 1 << 20, "first": 1, "last": 120_000}
-            facts |= {"uptime": 90_000.0, "connections": 4, "version": "0.1.0", "http": f"127.0.0.1:{9100 + replica}"}
+            facts |= {"uptime": 90_000.0, "connections": 4, "version": "0.12.0", "http": f"127.0.0.1:{9100 + replica}"}
             facts |= {"certificate_days": days, "certificate_due": days < 30, "voters": ["0/a", "1/b", "2/c"]}
+            facts |= {"certificate_seconds": days * 86_400, "known_level": LATEST}
             facts["events"] = [{"ago": 4000.0 + 900 * replica, "what": "snapshot installed"}]
             node = NodeId(partition, replica)
             statuses[node] = None if node in down else facts
