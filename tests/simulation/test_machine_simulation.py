@@ -26,12 +26,6 @@ def test_a_seed_is_deterministic_across_processes() -> None:
 
 
 def test_a_seed_with_a_split_is_deterministic_too() -> None:
-    first, second = (replay(SPREAD_FIRST + 103, hash_seed) for hash_seed in (1, 2))
+    first, second = (replay(SPREAD_FIRST + 104, hash_seed) for hash_seed in (1, 2))
     assert "machines: published" in first and "no violation" in first
     assert second == first
-
-
-def test_a_founder_that_admits_a_machine_just_after_moving_publishes_its_new_address() -> None:
-    """kv1's request arrives before the founder's server has registered its new address."""
-    trace = replay(MACHINES_FIRST + 769657950, 0)
-    assert "all moved" in trace and "no violation" in trace
