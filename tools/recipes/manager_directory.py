@@ -7,6 +7,7 @@ from pathlib import Path
 
 from madkv.errors import MadKVError
 from madkv.model.addresses import Address, parse_addresses
+from madkv.model.partitions import MANAGERS
 from madkv.storage.directory.directory import DATA_FILE
 
 
@@ -27,10 +28,11 @@ def manager_directory(given: str, port: str, servers: str) -> str:
 
 
 def _servers_in(directory: str) -> list[Address]:
-    """Return the servers of a manager's cluster; none if it has not bootstrapped one."""
+    """Return the servers of a manager's cluster; none if it has no cluster, or no server has ever registered."""
     if not Path(directory, DATA_FILE).exists():
         return []
     from madkv.manager.logged_state import stopped_state  # slow to import, and rarely needed
 
     state, _ = stopped_state(Path(directory))
-    return [] if state.founded is None else list(state.settings.servers)
+    has_servers = any(partition != MANAGERS for partition, _ in state.slots)
+    return list(state.settings.servers) if has_servers else []
