@@ -33,6 +33,8 @@ TWISTD = Path(sys.executable).with_name("twistd")
 SAY_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 60.0
 COMMAND_SECONDS_MAX = 120.0
+PARTITIONS_MAX = 3
+"""The most partitions that a StoreProcess may have."""
 QUERY_SECONDS_MAX = 20.0
 LOOK_SECONDS = 0.02
 """Poll interval for conditions that have no event to wait on. Leaves CPU time for starting processes."""
@@ -175,8 +177,8 @@ class StoreProcess(Process):
     """
 
     def __init__(self, directory: Path, *words: str, files: int | None = None) -> None:
-        partitions = int(words[words.index("--partitions") + 1]) if "--partitions" in words else 0
-        address = () if (directory / "ADDRESSES").exists() else (f"127.0.0.1:{free_port_range(1 + partitions)}",)
+        # Each partition takes one of the following ports. The options do not say how many a joined store has.
+        address = () if (directory / "ADDRESSES").exists() else (f"127.0.0.1:{free_port_range(1 + PARTITIONS_MAX)}",)
         command = madkv_command("start", *address, "--dir", directory, *words)
         super().__init__(command if files is None else with_files(files, command))
         try:
