@@ -18,29 +18,25 @@ JOBS = [
 ]
 
 
-def begin(store, lock, name, seconds, catches_up):
+def begin(txn, lock, name, seconds, catches_up):
     """Return the time of the due run and schedule the next one. Return None if the job is not due."""
     key = b"schedule/" + name.encode()
     now = int(time.time())
-
-    def plan(txn):
-        if txn.get(lock.name) != lock.entry:
-            raise LockLost("another machine leads")
-        due = int(txn.get(key) or now)
-        if due > now:
-            return None
-        if not catches_up:
-            due = now - (now - due) % seconds
-        txn.put(key, b"%d" % (due + seconds))
-        return due
-
-    return store.transact(plan)
+    if txn.get(lock.name) != lock.entry:
+        raise LockLost("another machine leads")
+    due = int(txn.get(key) or now)
+    if due > now:
+        return None
+    if not catches_up:
+        due = now - (now - due) % seconds
+    txn.put(key, b"%d" % (due + seconds))
+    return due
 
 
-def lead(store, lock):
+def run_jobs(lock):
     while True:
         for name, seconds, catches_up, command in JOBS:
-            due = begin(store, lock, name, seconds, catches_up)
+            due = store.transact(begin, lock, name, seconds, catches_up)
             if due is not None:
                 subprocess.run(command, shell=True, check=False, stdout=sys.stderr)
                 print(name, due, flush=True)
@@ -48,9 +44,4 @@ def lead(store, lock):
 
 
 with BlockingClient("127.0.0.1:3777") as store:
-    while True:
-        try:
-            with store.lock(b"schedule/leader", seconds=3) as lock:
-                lead(store, lock)
-        except LockLost as error:
-            print(error, flush=True)
+    store.lead(b"schedule/leader", run_jobs, seconds=3)

@@ -8,19 +8,16 @@ import asyncio
 import contextlib
 import sys
 
-from madkv import AsyncClient, LockLost
+from madkv import AsyncClient
 
 port = int(sys.argv[1])
 
 
-async def lead(store):
-    """Wait to become the leader, then do the work that only one process may do."""
+async def lead(lock):
+    """Do the work that only one process may do. It is cancelled if another becomes the leader."""
     while True:
-        with contextlib.suppress(LockLost):
-            async with store.lock(b"web/leader", value=b"%d" % port) as lock:
-                while lock.is_held:
-                    print(f"{port} leads, with token {lock.token}", flush=True)
-                    await asyncio.sleep(5)
+        print(f"{port} leads, with token {lock.token}", flush=True)
+        await asyncio.sleep(5)
 
 
 async def main():
@@ -37,7 +34,7 @@ async def main():
             writer.close()
 
         async with await asyncio.start_server(answer, "127.0.0.1", port):
-            await lead(store)
+            await store.lead(b"web/leader", lead, value=b"%d" % port)
 
 
 with contextlib.suppress(KeyboardInterrupt):  # Ctrl-C

@@ -14,14 +14,23 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from contextlib import suppress
 from copy import copy
 from datetime import timedelta
-from typing import Any, Literal, Self, TypeVar, overload
+from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from madkv.client.base import InFlightClient
 from madkv.client.bounds import Bound, refuses_lone_bound
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
-from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore, SuspendedLeases, release_at_exit
+from madkv.client.coordination.aio import (
+    AsyncioLease,
+    AsyncioLock,
+    AsyncioRegistration,
+    AsyncioSemaphore,
+    SuspendedLeases,
+    release_at_exit,
+)
+from madkv.client.coordination.election import Holders
 from madkv.client.coordination.key_info import KeyInfo
+from madkv.client.coordination.live_copy import AsyncLiveCopy
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
     Key,
@@ -34,16 +43,19 @@ from madkv.client.coordination.operations import (
     put_many,
     seconds_left,
 )
-from madkv.client.coordination.transactions import AsyncTransaction, transact
+from madkv.client.coordination.transactions import AsyncTransaction
+from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges, Watch
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import running_callbacks
 from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.pairs import AsyncKeys, AsyncPairs, Pages
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
 from madkv.client.io.event_loop import Loop
 from madkv.client.io.handshake_limit import limited
 from madkv.client.io.process_exit import at_child_exit
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.client.io.tls import shared_context
+from madkv.client.queues.api import AsyncQueue
 from madkv.errors import InUse
 from madkv.limits import CLOSE_SECONDS_MAX
 from madkv.model.addresses import Address
@@ -54,6 +66,7 @@ from madkv.wire.writes import DELETE, PUT, SWAP
 with suppress(RuntimeError):  # the main thread has exited
     import concurrent.futures.thread  # noqa: F401  (asyncio would import it to resolve the first host name)
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 _inherited: list[object] = []
@@ -239,6 +252,56 @@ class AsyncClient(InFlightClient):
         """
         return await self.__limited(self._current_calls().scan(start, end, prefix))
 
+    @refuses_lone_bound
+    def pairs(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> AsyncPairs:
+        """Return an asynchronous iterator over the pairs with start <= key <= end, or with keys starting with `prefix`.
+
+        It yields at most `limit` pairs in key order, descending if `reverse` is true, and holds only one page in
+        memory. Pages are read at different points in time; use `scan` for a consistent snapshot.
+        """
+        return AsyncPairs(Pages(start, end, prefix, limit, reverse), self._current_calls)
+
+    def keys(
+        self,
+        *,
+        prefix: Bound = None,
+        start: Bound = None,
+        end: Bound = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> AsyncKeys:
+        """Return an asynchronous iterator over the keys of a range. It is like `pairs`, but transfers no values."""
+        return AsyncKeys(AsyncPairs(Pages(start, end, prefix, limit, reverse, keys_only=True), self._current_calls))
+
+    @refuses_lone_bound
+    def watch(
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None, key: Bound = None
+    ) -> Watch[Change]:
+        """Return an endless asynchronous iterator that yields the current pairs of a range, and then each change.
+
+        Pass a `key`, a `prefix`, or the inclusive bounds `start` and `end`. If `change.is_start` is true, discard
+        everything received so far: all current pairs follow. A cancelled wait can be resumed later without a gap. See
+        `BlockingClient.watch` for the ordering guarantees.
+        """
+        return Watch(self._current_calls, SingleChanges(start, end, prefix, key))
+
+    @refuses_lone_bound
+    def live_copy(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> AsyncLiveCopy:
+        """Return an asynchronous context manager that keeps an in-memory copy of a range up to date.
+
+        Its `pairs` is an immutable mapping, consistent within each partition. `await copy.newer_than(pairs)` waits for
+        the next change.
+        """
+        return AsyncLiveCopy(self._current_calls, BatchedChanges(start, end, prefix))
+
     async def count(self, *, prefix: Bound = None, start: Bound = None, end: Bound = None) -> int:
         """Return the number of keys in a range. Like `keys`, this reads page by page, and transfers no values."""
         return await count(self._current_calls(), start, end, prefix)
@@ -255,14 +318,16 @@ class AsyncClient(InFlightClient):
         """
         return await self.__limited(delete_range(self._ops(), start, end, prefix))
 
-    async def transact(self, function: "Callable[[AsyncTransaction], Awaitable[T]]") -> T:
-        """Run `await function(txn)` as an atomic transaction, and return its result.
+    async def transact(
+        self, function: Callable[Concatenate[AsyncTransaction, P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Run `await function(txn, *args, **kwargs)` as an atomic transaction, and return its result.
 
         `txn.put` and `txn.delete` are buffered until the commit; await the other methods of `txn`.
         After a conflict the function is called again, so it must have no side effects. If it raises an exception,
-        nothing is written.
+        nothing is written. Once this call is cancelled, it neither retries nor begins a commit.
         """
-        return await self.__limited(transact(self._ops(), function))
+        return await self.__limited(self._transact(lambda txn: function(txn, *args, **kwargs)))
 
     def lock(
         self,
@@ -300,6 +365,24 @@ class AsyncClient(InFlightClient):
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
         return await self.__limited(lock_holder(self._ops(), name))
 
+    def watch_holder(self, name: bytes | str) -> Watch[tuple[int, bytes] | None]:
+        """Return a watch that yields what `lock_holder` would return: at once, and after each change."""
+        return Watch(self._current_calls, Holders(name))
+
+    async def lead(
+        self,
+        name: bytes | str,
+        function: Callable[[AsyncioLock], Awaitable[T]],
+        seconds: float | timedelta = 10,
+        value: bytes | str = b"",
+    ) -> T:
+        """Wait to be elected as the holder of the lock `name`, and run `function(lock)` as `lock.run` does.
+
+        A loss cancels the function. After that, or an outage, the client waits for the lock again, and calls the
+        function again. Return the result of the first call that finishes while the lock is held.
+        """
+        return await self._lead(lambda: self.lock(name, seconds, value), function)
+
     def lease(
         self, seconds: float | timedelta = 10, on_lost: "Callable[[], object] | Literal['cancel'] | None" = None
     ) -> "AsyncioLease":
@@ -309,6 +392,20 @@ class AsyncClient(InFlightClient):
         See `lock` for `on_lost`.
         """
         return AsyncioLease(self._lock_ops, seconds, on_lost)
+
+    def registration(
+        self, key: bytes | str, value: bytes | str, seconds: float | timedelta = 10
+    ) -> AsyncioRegistration:
+        """Return a registration, for use as `async with store.registration("workers/7", "192.0.2.7:8000"):`.
+
+        The key is deleted when the block exits, or if no renewal reaches the store for `seconds`. The client writes it
+        again after such an outage, and if another client has deleted it.
+        """
+        return AsyncioRegistration(self._lock_ops, key, value, seconds, None)
+
+    def queue(self, name: bytes | str, seconds: float | timedelta = 30, failures_max: int = 10) -> AsyncQueue:
+        """Return the work queue whose keys start with `name/`. Await its methods; see `BlockingClient.queue`."""
+        return AsyncQueue(self._current_calls, name, seconds, failures_max)
 
     async def close(self) -> None:
         """Release all locks and leases, and close all sessions and connections.

@@ -41,7 +41,7 @@ class ClientMap:
             return
         known, self.epoch = self.epoch, service.epoch
         if 0 < known < service.epoch:
-            raise WrongPartition("nodes have moved or joined: ask a manager for the partition map", service.epoch)
+            raise WrongPartition(f"nodes have moved or joined: ask a manager for the map of epoch {service.epoch}")
 
     def error_for(self, refusal: MadKVError) -> MadKVError:
         """Return the error to respond with when the replica has rejected a request.
@@ -83,8 +83,9 @@ class StaleMapDetector:
         if self._rejecting_since is None and is_back and since_contact() < away:
             self._rejecting_since = now
         if self._rejecting_since is not None and now < self._rejecting_since + TELL_SECONDS:
-            why = f"the leader, replica {refusal.leader}, may have moved: ask a manager for the partition map"
-            return WrongPartition(why, epoch)
+            return WrongPartition(
+                f"the leader, replica {refusal.leader}, may have moved: ask a manager for the map of epoch {epoch}"
+            )
         if self._rejecting_since is not None or refusal.leader != self._leader or away >= BACK_SECONDS_MAX:
             self._leader, self._redirected_at, self._rejecting_since = refusal.leader, now, None
         return refusal

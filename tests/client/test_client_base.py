@@ -42,5 +42,6 @@ def test_autospec_accepts_correct_calls_and_rejects_others(client: type) -> None
         assert inspect.iscoroutine(result) == inspect.iscoroutinefunction(getattr(client, name)), name
         if inspect.iscoroutine(result):
             result.close()
-        with pytest.raises(TypeError):
-            getattr(store, name)(*required[1:], misspelt=1)
+        if name != "transact":  # It passes all further arguments on.
+            with pytest.raises(TypeError):
+                getattr(store, name)(*required[1:], misspelt=1)

@@ -16,9 +16,16 @@ from tests.processes import ROOT
 pytestmark = pytest.mark.slow
 
 LOOKUPS = """
-from typing import assert_type
+from typing import TypeVar, assert_type
 
-from madkv import AsyncClient, BlockingClient, TwistedClient
+from twisted.internet.defer import Deferred
+
+from madkv import AsyncClient, BlockingClient, DeferredTransaction, Job, TwistedClient, TwistedLock
+
+T = TypeVar("T")
+
+def result_of(deferred: Deferred[T]) -> T:
+    raise NotImplementedError
 
 def use(store: BlockingClient) -> None:
     values = store.get_many(["colour"])
@@ -36,8 +43,26 @@ async def use_async(store: AsyncClient | TwistedClient) -> None:
     assert_type((await store.get_many(["colour"]))["colour"], bytes | None)
     async with store.live_copy(prefix="settings/") as copy:
         assert_type((await copy.newer_than(copy.pairs))["settings/colour"], bytes)
+
+async def count(txn: DeferredTransaction, key: str) -> int:
+    return len(await txn.keys(prefix=key))
+
+async def serve(lock: TwistedLock) -> str:
+    return lock.name.decode()
+
+def use_deferreds(store: TwistedClient) -> None:
+    assert_type(store.transact(count, "jobs/"), Deferred[int])
+    assert_type(store.lead("leader", serve), Deferred[str])
+    assert_type(result_of(store.lock("job").acquire()), TwistedLock)
+    assert_type(result_of(store.lock("job").run(store.get, "key")), bytes | None)
+    assert_type(result_of(store.lease().run(len, "text")), int)
+    assert_type(result_of(store.lease().put("key", "value")), None)
+    assert_type(result_of(store.queue("jobs").take(2)), list[Job])
+    assert_type(result_of(store.keys().collect()), list[bytes])
+    assert_type(result_of(store.watch_holder("leader").news()), list[tuple[int, bytes] | None])
+    Deferred.fromCoroutine(store.lock("job").release())
 """
-"""What api.md promises about looking up keys by `str`, which no example shows for all clients."""
+"""The types of lookups by `str`, and of the Twisted client's Deferreds, which no example shows in full."""
 MISTAKE = "import madkv\nmadkv.BlockingClient().get_many([])[1]\n"
 """A program that both checkers must reject. They would accept it if they could not find MadKV's annotations."""
 LONE_BOUNDS = "import madkv\n" + "".join(
@@ -58,11 +83,13 @@ def use_{kind}(it: madkv.{kind}) -> object:
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with one file for each program."""
     programs = current_programs() | {"lookups": LOOKUPS, "mistake": MISTAKE, "lone_bounds": LONE_BOUNDS}
-    programs |= {f"example-{path.stem}": path.read_text() for path in ROOT.glob("examples/*.py")}
+    programs |= {path.stem: path.read_text() for path in ROOT.glob("examples/*.py")}
+    programs["cron_tac"] = (ROOT / "examples/cron.tac").read_text()
     for path in DOCUMENTS:
-        # Blocks marked `py` are fragments, which may continue each other. In api.md they are only signatures.
+        # Blocks marked `py` are fragments, which may continue each other. In api.md they are only signatures, and in
+        # twisted.md excerpts of the examples.
         fragments = re.findall(r"```py\n(.*?)```", path.read_text(), re.DOTALL)
-        if fragments and path.name != "api.md":
+        if fragments and path.name not in ("api.md", "twisted.md"):
             programs[f"{path.name}-fragments"] = "\n".join(fragments)
     assert len(programs) > 25
     directory = tmp_path_factory.mktemp("examples")

@@ -9,19 +9,23 @@ import weakref
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from functools import partial
-from typing import Any, Self
+from typing import Any, ParamSpec, Self, TypeVar
 
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.green import Opener
 from madkv.client.coordination.leases import Lease
 from madkv.client.coordination.locks import Lock
+from madkv.client.coordination.registrations import Registration
 from madkv.client.coordination.semaphores import Semaphore
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.core.link import SingleFlight
 from madkv.client.io.interrupts import is_from_signal_handler
-from madkv.errors import Abandoned, MadKVError
+from madkv.errors import Abandoned, InvalidArgument, MadKVError
 from madkv.limits import RELEASE_SECONDS_MAX
 from madkv.model.arguments import as_seconds, check_key
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 def call_in_thread(callback: Callable[[], object], name: str) -> None:
@@ -155,6 +159,22 @@ class BlockingLease(Lease):
         # Clear this last, so that the weakref callback releases the lease if a signal handler raises earlier.
         self._block = None
 
+    def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Acquire the lock or lease, call `function(*args, **kwargs)`, release it, and return the function's result.
+
+        If `is_held` turns False meanwhile, this raises LockLost or LeaseLost, whatever the function returns or raises.
+
+        With the asyncio and Twisted clients, the function may return something awaitable. A loss cancels that, and so
+        does cancelling this call. The release waits until it has finished. A blocking function cannot be cancelled, so
+        it should return once `is_held` is False.
+        """
+        with self, self._running_function():
+            result = function(*args, **kwargs)
+        if isinstance(result, Coroutine):
+            result.close()
+            raise InvalidArgument("pass a plain function to a blocking client, not a coroutine function")
+        return result
+
     def wait_until_lost(self, timeout: float | timedelta | None = None) -> bool:
         """Wait until the lock or lease is lost, or is released by another thread, and return True.
 
@@ -176,15 +196,15 @@ class BlockingLease(Lease):
         key = check_key(key)  # convert it to bytes, because later writes to the key must find and await this one
         self._background.run_write(key, partial(self._put, key, value))
 
-    async def number_for(self, key: bytes) -> int:
-        """Run `Lease.number_for` from a transaction's thread."""
+    async def _number_for(self, key: bytes) -> int:
+        """Run `Lease._number_for` from a transaction's thread."""
         self.check()
-        return self._background.run(super().number_for(key))
+        return self._background.run(super()._number_for(key))
 
-    async def confirm(self) -> None:
-        """Run `Lease.confirm` from a transaction's thread."""
+    async def _confirm(self) -> None:
+        """Run `Lease._confirm` from a transaction's thread."""
         self.check()
-        self._background.run(super().confirm())
+        self._background.run(super()._confirm())
 
 
 class BlockingLock(BlockingLease, Lock):
@@ -198,3 +218,7 @@ class BlockingLock(BlockingLease, Lock):
 
 class BlockingSemaphore(BlockingLock, Semaphore):
     """A semaphore permit as a context manager."""
+
+
+class BlockingRegistration(BlockingLease, Registration):
+    """A registration as a context manager."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Generic, Self, cast
+from typing import Any, Generic, Self, TypeVar, cast, overload
 
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.green import Opener, start_daemon
@@ -23,6 +23,8 @@ from madkv.client.io.fast_path import FastPath
 from madkv.errors import Abandoned, InUse
 from madkv.limits import RELEASE_SECONDS_MAX
 from madkv.model.arguments import as_seconds, check_seconds
+
+T = TypeVar("T")
 
 POLL_SECONDS_MIN = 0.001
 """The shortest wait for a change. Without it, a loop of polls would keep the GIL from the waiting thread."""
@@ -99,8 +101,12 @@ class BlockingWatch(Generic[Item]):
         """Wait for the next change, and return it. Raises Abandoned if another thread closes the client."""
         return cast(Item, self.poll(None))
 
-    def poll(self, timeout: float | timedelta | None) -> Item | None:
-        """Return the next change, or None if none arrives within `timeout` seconds. The watch goes on without a gap.
+    @overload
+    def poll(self, timeout: float | timedelta | None) -> Item | None: ...
+    @overload
+    def poll(self, timeout: float | timedelta | None, default: T) -> Item | T: ...
+    def poll(self, timeout: float | timedelta | None, default: T | None = None) -> Item | T | None:
+        """Return the next change, or `default` if none arrives within `timeout` seconds. No change is lost.
 
         A thread keeps waiting until the next change arrives, or the watch is closed. So the client's `timeout` still
         applies to an outage, however many calls of this method it spans. With the other clients, cancel the wait
@@ -131,7 +137,7 @@ class BlockingWatch(Generic[Item]):
                     if waiting.error is not None:
                         raise waiting.error
                 elif deadline is not None and time.monotonic() >= deadline and not changes:
-                    return None
+                    return default
         except Abandoned:
             pool.stopped_reader = None  # the next read reconnects
             raise
@@ -142,7 +148,7 @@ class BlockingWatch(Generic[Item]):
             raise Abandoned(CLOSED)
         self._calls[:], watching = [path.calls], path.calls.for_watches
         watching.wait_timeout, watching.wait_started_at = self._wait_timeout, path.loop.now()
-        path.run(self._watch.ready())
+        path.run(self._watch._ready())
 
     def close(self) -> None:
         """Close this watch's connections. A waiting reader gets Abandoned; reading another change reopens them."""

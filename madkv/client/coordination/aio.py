@@ -15,6 +15,7 @@ from weakref import WeakMethod, WeakSet
 
 from madkv.client.coordination.leases import AsyncLease, Grant, GrantCleanup, revoke
 from madkv.client.coordination.locks import AsyncLock
+from madkv.client.coordination.registrations import AsyncRegistration
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.waiters import Waiters
@@ -97,6 +98,10 @@ class AsyncioLock(AsyncioLease, AsyncLock):
 
 class AsyncioSemaphore(AsyncioLock, AsyncSemaphore):
     """A semaphore permit. With `on_lost="cancel"`, losing it cancels the `async with` block and raises LockLost."""
+
+
+class AsyncioRegistration(AsyncioLease, AsyncRegistration):
+    """A registration, which can outlive its event loop."""
 
 
 class SuspendedLeases:

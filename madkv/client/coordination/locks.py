@@ -26,6 +26,9 @@ OWN_LOCK_SECONDS = 1.0
 """How long a client waits for its own lock before it says so. Its threads or tasks may just be taking turns."""
 NUMBER_BYTES = len(encode_number(0))
 
+Holder = tuple[int, bytes]
+"""The fencing token and the value of a lock."""
+
 
 class Lock(Lease):
     """A lock: a key that only one client can own at a time. It also has all members of a Lease."""
@@ -61,6 +64,7 @@ class Lock(Lease):
         self._watched = name, name + b"\0"  # a change in this range may free the lock
         self._holder_keys = [name]  # the keys of those who kept this client from acquiring it
         self._holder: bytes | None = None  # the holder's entry, if the store has only just reported it
+        self._expects_free = False  # whether to try for the lock without reading it first
 
     @property
     def shown(self) -> str:
@@ -70,6 +74,7 @@ class Lock(Lease):
     async def _acquire(self, ops: StoreOps) -> None:
         """Wait for the lock. Raises LockTaken after `wait` seconds."""
         self._holder, self._setters = None, []  # a forked process may have inherited a running call
+        self._expects_free = self._wait != 0  # With `wait=0`, the program may be polling a lock that is taken.
         if self._wait is None:
             await self._wait_until_acquired(ops, None)
         else:
@@ -129,7 +134,8 @@ class Lock(Lease):
 
         If the store responds so late that the grant has expired, retry until `deadline`.
         """
-        while (holder := await ops.get(self.name)) is None:
+        while self._expects_free or (holder := await ops.get(self.name)) is None:
+            self._expects_free = False
             self._holder = None
             grant = await self._grant(ops, self.name)
             self._grants.append(grant)
@@ -211,10 +217,18 @@ class AsyncLock(AsyncLease, Lock):
         await (work if ops is None else ops.limited(work))
 
 
-async def lock_holder(ops: StoreOps, name: bytes | str) -> tuple[int, bytes] | None:
+async def lock_holder(ops: StoreOps, name: bytes | str) -> Holder | None:
     """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
     name = check_key(name)
     entry, is_no_lock = await ops.get_lock(name)
     if is_no_lock:
-        raise InvalidArgument(f"the key {shown(name)} is not a lock: read it with `get`")
+        raise no_lock(name)
+    return decode_holder(entry)
+
+
+def no_lock(name: bytes) -> InvalidArgument:
+    return InvalidArgument(f"the key {shown(name)} is not a lock: read it with `get`")
+
+
+def decode_holder(entry: bytes | None) -> Holder | None:
     return None if entry is None else (decode_number(entry[:NUMBER_BYTES]), entry[NUMBER_BYTES:])

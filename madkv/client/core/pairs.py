@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from madkv.client.core.inflight import CallsInFlight
-    from madkv.wire import codec
+    from madkv.wire.codec import Pair
 
 
 class Pages:
@@ -38,9 +38,9 @@ class Pages:
         remaining = PageRange(*range_of(start, end, prefix), bool(reverse), limit, keys_only)
         self.left = None if remaining.is_empty else remaining
         """The unread remainder of the range; None when exhausted."""
-        self.ready: deque[codec.Pair] = deque()
+        self.ready: deque[Pair] = deque()
 
-    def add(self, pairs: list[codec.Pair], left: PageRange | None) -> None:
+    def add(self, pairs: list[Pair], left: PageRange | None) -> None:
         """Append a page in a single step, so that Ctrl-C cannot cause it to be lost or repeated."""
         self.__dict__.update(ready=self.ready + deque(pairs), left=left)
 
@@ -55,7 +55,7 @@ class PairsIterator:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> codec.Pair:
+    def __next__(self) -> Pair:
         pages = self._pages
         while not pages.ready:
             if pages.left is None:
@@ -76,7 +76,7 @@ class AsyncPairs:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> codec.Pair:
+    async def __anext__(self) -> Pair:
         pages = self._pages
         while not pages.ready:
             remaining = pages.left
@@ -92,6 +92,10 @@ class AsyncPairs:
                 self._reading = None
         return pages.ready.popleft()
 
+    async def collect(self) -> list[Pair]:
+        """Return a list of the remaining pairs. `keys` returns an iterator that has this method too."""
+        return [pair async for pair in self]
+
 
 class AsyncKeys:
     """The asynchronous iterator returned by `keys`. Unlike a generator, it can be resumed after an error."""
@@ -104,3 +108,7 @@ class AsyncKeys:
 
     async def __anext__(self) -> bytes:
         return (await anext(self._pairs))[0]
+
+    async def collect(self) -> list[bytes]:
+        """Return a list of the remaining keys."""
+        return [key async for key in self]

@@ -59,7 +59,7 @@ def check_purge(job_id: str | None, failed: bool, waiting: bool) -> None:
 
 
 class AsyncQueue(Queue):
-    """A queue of the asyncio or the Twisted client. Await its methods, which BlockingQueue describes."""
+    """The asyncio client's queue. Await its methods, which BlockingQueue describes."""
 
     def __init__(
         self,

@@ -1,0 +1,181 @@
+"""Twisted services that use a store, for `.tac` files and twistd plugins."""
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+from twisted.application.service import IService, IServiceCollection, MultiService, Service
+from twisted.internet.defer import CancelledError, Deferred, DeferredLock, succeed
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from madkv.client.api import TwistedClient
+from madkv.client.coordination.waiters import Waiters
+from madkv.client.coordination.watches import Item
+from madkv.client.core.driver import Driver
+from madkv.client.deferreds import TwistedLock, TwistedWatch
+from madkv.errors import Abandoned, OutcomeUnknown, TimedOut
+from madkv.limits import LEASE_SECONDS_MAX
+from madkv.model.arguments import check_seconds
+
+RESTART_SECONDS = 1.0
+
+log = Logger()
+
+
+class StoreService(MultiService):
+    """Owns a client, and closes it after its child services have stopped. Starting it never waits for the store.
+
+    Make it the parent of all services that use the client. If they have not stopped after `stop_seconds`, it closes the
+    client anyway, which fails the calls that they wait for. Starting it again reopens the client.
+    """
+
+    def __init__(self, store: TwistedClient, stop_seconds: float | timedelta = 5) -> None:
+        super().__init__()
+        self.store = store
+        """The client."""
+        self._stop_seconds = check_seconds("stop_seconds", stop_seconds, 0, LEASE_SECONDS_MAX)
+
+    def startService(self) -> None:
+        self.store._reopen()
+        super().startService()
+
+    def stopService(self) -> Deferred[None]:
+        def close(_: object = None) -> Deferred[None]:
+            cancel_limit()
+            return succeed(None) if self.running else self.store.close()
+
+        cancel_limit = self.store._driver.call_later(self._stop_seconds, close)
+        stopped: Deferred[Any] = super().stopService()
+        return stopped.addCallback(close)
+
+
+class _RepeatingService(Service):
+    """Runs `_work` from its start until its stop. After a failure, it logs that, and calls `_work` again."""
+
+    def __init__(self, driver: Driver, description: str) -> None:
+        self._driver = driver
+        self._description = description
+        self._stops = 0
+        self._one_at_a_time = DeferredLock()  # The work of an earlier start may still be cleaning up.
+        self._repeating: Deferred[None] = succeed(None)
+
+    async def _work(self) -> None:
+        raise NotImplementedError
+
+    def startService(self) -> None:
+        if not self.running:
+            super().startService()
+            self._repeating = self._one_at_a_time.run(self._repeat, self._stops)
+            self._repeating.addErrback(lambda failure: failure.trap(CancelledError))
+
+    def stopService(self) -> Deferred[None]:
+        super().stopService()
+        self._stops += 1
+        self._repeating.cancel()
+        return self._one_at_a_time.run(lambda: None)
+
+    async def _repeat(self, stops: int) -> None:
+        while self._stops == stops:
+            try:
+                await self._work()
+            except (CancelledError, Abandoned, OutcomeUnknown, TimedOut) as error:
+                if self._stops == stops:
+                    log.warn("{what} starts again: {error!r}", what=self._description, error=error)
+            except Exception:
+                log.failure("{what} has failed", what=self._description)
+            if self._stops == stops:
+                await Waiters().wait(self._driver, RESTART_SECONDS)
+
+
+@implementer(IServiceCollection)
+class ElectionService(_RepeatingService):
+    """Runs its child services only while this process holds the lock `name`. The arguments are those of `store.lock`.
+
+    The children start when this process is elected, and stop when it has lost the lock or the service stops. Only after
+    they have stopped does it release the lock, or campaign again. Work in flight still needs the fencing token.
+    """
+
+    def __init__(
+        self, store: TwistedClient, name: bytes | str, seconds: float | timedelta = 10, value: bytes | str = b""
+    ) -> None:
+        """Raises InvalidArgument."""
+        super().__init__(store._driver, f"the election for {store.lock(name, seconds, value).shown}")
+        self._lead = lambda: store.lead(name, self._serve_term, seconds, value)
+        self._children = MultiService()
+        self._started = MultiService()  # the children that have been started in this term
+        self.lock: TwistedLock | None = None
+        """The lock, from before the children start until they have stopped; otherwise None."""
+
+    def __iter__(self) -> Iterator[IService]:
+        return iter(self._children)
+
+    def getServiceNamed(self, name: str) -> IService:
+        child: IService = self._children.getServiceNamed(name)
+        return child
+
+    def addService(self, service: IService) -> None:
+        self._children.addService(service)
+        if self._started.running:
+            self._started.addService(service)
+
+    def removeService(self, service: IService) -> Deferred[None] | None:
+        self._children.removeService(service)
+        return self._started.removeService(service) if service in self._started else None
+
+    async def _work(self) -> None:
+        await self._lead()
+
+    async def _serve_term(self, lock: TwistedLock) -> None:
+        self.lock = lock
+        stops = self._stops
+        self._started = MultiService()
+        self._started.startService()
+        try:
+            for child in list(self._children):  # One by one, so that after a failure only those that started stop.
+                self._started.addService(child)
+            if self._stops == stops:  # A child may have stopped this service, which cannot cancel running code.
+                await Deferred()
+        finally:
+            await _despite_cancellation(self._started.stopService(), self._driver)
+            self.lock = None
+
+
+async def _despite_cancellation(stopping: Deferred[Any], driver: Driver) -> None:
+    """Wait for a Deferred to fire. A stop that follows the loss of the lock must not cut that short."""
+    waiters = Waiters()
+    stopping.addBoth(lambda _: waiters.wake_all(driver))
+    while not stopping.called:
+        with suppress(CancelledError):
+            await waiters.wait(driver)
+
+
+class RegistrationService(_RepeatingService):
+    """Keeps a key in the store while it runs. The arguments are those of `store.registration`."""
+
+    def __init__(
+        self, store: TwistedClient, key: bytes | str, value: bytes | str, seconds: float | timedelta = 10
+    ) -> None:
+        """Raises InvalidArgument."""
+        self.registration = store.registration(key, value, seconds)
+        """The registration, whose `is_held` says whether the key is listed."""
+        super().__init__(store._driver, self.registration.shown)
+
+    async def _work(self) -> None:
+        async with self.registration:
+            await Deferred()
+
+
+class WatchService(_RepeatingService):
+    """Calls a function with each item of a watch, as `watch.each` does.
+
+    If the function fails, the service logs that, and continues with the next item a second later.
+    """
+
+    def __init__(self, watch: TwistedWatch[Item], function: Callable[[Item], object]) -> None:
+        super().__init__(watch._current_calls().driver, "a watch")
+        self._each = lambda: watch.each(function)
+
+    async def _work(self) -> None:
+        await self._each()
