@@ -58,10 +58,12 @@ class Cron(StoreService):
         lock = self.election.lock
         assert lock is not None
         for job, interval in list(self.intervals.items()):
-            with log.failuresHandled("job {job} has failed", job=job):  # An error would stop the timer.
+            try:
                 is_due: Deferred[bool] = self.store.transact(claim, lock, job, interval, self.clock.seconds())
                 if await is_due:
                     await maybeDeferred(self.run_job, job, lock.token)
+            except Exception:  # An error would stop the timer.
+                log.failure("job {job} has failed", job=job)
 
 
 async def claim(txn: DeferredTransaction, lock: TwistedLock, job: bytes, interval: float, now: float) -> bool:

@@ -28,7 +28,8 @@ class StoreService(MultiService):
     """Owns a client, and closes it after its child services have stopped. Starting it never waits for the store.
 
     Make it the parent of all services that use the client. If they have not stopped after `stop_seconds`, it closes the
-    client anyway, which fails the calls that they wait for. Starting it again reopens the client.
+    client anyway, which fails the calls that they wait for, and leaves an election's lock to expire. Starting it again
+    reopens the client.
     """
 
     def __init__(self, store: TwistedClient, stop_seconds: float | timedelta = 5) -> None:
@@ -135,20 +136,20 @@ class ElectionService(_RepeatingService):
         try:
             for child in list(self._children):  # One by one, so that after a failure only those that started stop.
                 self._started.addService(child)
-            if self._stops == stops:  # A child may have stopped this service, which cannot cancel running code.
-                await Deferred()
-        finally:
-            await _despite_cancellation(self._started.stopService(), self._driver)
-            self.lock = None
+            if self._stops != stops:  # A child has stopped this service, which cannot cancel running code.
+                raise CancelledError
+            await Deferred()
+        except Exception:  # not `finally`, which would also run when this coroutine is garbage-collected
+            await self._stop_children()
+            raise
 
-
-async def _despite_cancellation(stopping: Deferred[Any], driver: Driver) -> None:
-    """Wait for a Deferred to fire. A stop that follows the loss of the lock must not cut that short."""
-    waiters = Waiters()
-    stopping.addBoth(lambda _: waiters.wake_all(driver))
-    while not stopping.called:
-        with suppress(CancelledError):
-            await waiters.wait(driver)
+    async def _stop_children(self) -> None:
+        waiters = Waiters()
+        stopping = self._started.stopService().addBoth(lambda _: waiters.wake_all(self._driver))
+        while not stopping.called:
+            with suppress(CancelledError):  # A stop that follows the loss of the lock must wait too.
+                await waiters.wait(self._driver)
+        self.lock = None
 
 
 class RegistrationService(_RepeatingService):

@@ -4,7 +4,7 @@ import itertools
 import os
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 from weakref import WeakSet
 
 from twisted.internet.address import IPv4Address
@@ -36,7 +36,7 @@ class InMemoryStore:
 
     def __init__(self, clock: Any) -> None:
         self._clock = clock
-        self._timers: Any = _Timers(clock)
+        self._timers = cast(Any, _Timers(clock))
         self._port = ClientPort(self._timers, _Process(self._timers), lambda: service)
         self._ids = itertools.count(1)
         replica = replica_in_memory(MemoryStore(), self._timers, _raise)

@@ -210,6 +210,40 @@ class RunTests(OnAClock):
         self.error(running, CancelledError)
         self.assertIsNone(self.result(self.other.lock_holder("job")))
 
+    def test_closing_the_client_does_not_release_a_lock_under_its_function(self):
+        async def work(seconds):
+            try:
+                await Deferred()
+            finally:
+                await deferLater(self.clock, seconds)
+                holders.append(await self.other.lock_holder("job"))
+
+        for seconds, is_left_to_expire in (0.2, False), (3, True):
+            holders, store = [], self.server.client()
+            running = store.lock("job", seconds=10).run(work, seconds)
+            self.advance()
+            closing = store.close()
+            self.advance(4)
+            self.result(closing)
+            self.error(running, Abandoned)
+            self.assertIsNotNone(*holders)
+            self.assertEqual(is_left_to_expire, self.result(self.other.lock_holder("job")) is not None)
+
+    def test_a_loss_does_not_interrupt_the_cleanup_after_a_cancellation(self):
+        async def work():
+            try:
+                await Deferred()
+            finally:
+                await deferLater(self.clock, 30, cleaned.append, True)
+
+        cleaned, running = [], self.store.lock("job", seconds=3).run(work)
+        self.assertPending(running)
+        running.cancel()
+        self.other.delete("job")
+        self.advance(30)
+        self.error(running, CancelledError)
+        self.assertTrue(cleaned)
+
     def test_a_call_that_nobody_references_keeps_its_lock(self):
         self.server.client(notice=self.notices.append).lead("leader", lambda lock: Deferred(), seconds=3)
         self.advance()

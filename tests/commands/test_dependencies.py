@@ -188,7 +188,8 @@ def test_optional_modules_import_only_their_declared_packages(name: str, package
 def test_examples_import_only_the_plain_installation() -> None:
     programs = [code for page in PAGES for code in python_examples(page)]
     programs += [path.read_text() for path in ROOT.glob("examples/*.py")]
-    assert undeclared_imports([name for code in programs for name in imports_in(ast.parse(code))], "plain") == []
+    imported = [name for code in programs for name in imports_in(ast.parse(code))]
+    assert undeclared_imports(imported, "plain") == ["cron.Cron"], "only the example that test_cron.py tests"
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,11 @@ import gc
 import sys
 
 import pytest_twisted
+from twisted.application.service import Service
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, gatherResults
 
-from madkv import InvalidArgument, TwistedClient
+from madkv import ElectionService, InvalidArgument, TwistedClient
 from madkv.contrib.twisted_testing import InMemoryStore
 from tests.client.in_memory import OnAClock
 
@@ -62,6 +63,10 @@ class ClockTests(OnAClock):
         Deferred.fromCoroutine(hold(store))
         for _ in range(2):
             store.lead("leader", lambda lock: Deferred())
+            election, child = ElectionService(store, "service"), Service()
+            child.stopService = Deferred
+            child.setServiceParent(election)
+            election.startService()
             store.semaphore("permits", 1, wait=100).run(Deferred)
             store.queue("jobs").take()
             store.watch().each(lambda change: None)
@@ -71,7 +76,7 @@ class ClockTests(OnAClock):
         self.server.close()
         self.assertEqual([], self.clock.getDelayedCalls())
         self.doCleanups()
-        del store, self.store, self.other, self.server, self.advance
+        del election, child, store, self.store, self.other, self.server, self.advance
         gc.collect()
         self.assertEqual(([], []), ([each.object for each in errors], self.clock.getDelayedCalls()))
 

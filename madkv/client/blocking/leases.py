@@ -166,7 +166,7 @@ class BlockingLease(Lease):
 
         With the asyncio and Twisted clients, the function may return something awaitable. A loss cancels that, and so
         does cancelling this call. The release waits until it has finished. A blocking function cannot be cancelled, so
-        it should return once `is_held` is False.
+        it should return once `is_held` is False. Nor can a thread, which outlasts the call that awaits it.
         """
         with self, self._running_function():
             result = function(*args, **kwargs)

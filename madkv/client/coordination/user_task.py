@@ -19,7 +19,7 @@ class UserTask:
         self._cancel: Callable[[], object] = lambda: None
         self._result: Any = None
         self._error: BaseException | None = None
-        self._is_finished = False
+        self._is_interrupted = self._is_finished = False
         self._waiters = Waiters()
         self.is_cancelled = False
         """Whether the caller of `run` was cancelled."""
@@ -38,7 +38,7 @@ class UserTask:
                 await self._waiters.wait(self._driver)
             except self._driver.cancelled:
                 self.is_cancelled = True
-                self.interrupt()
+                self._cancel()
         try:
             if self.is_cancelled:
                 raise self._driver.cancelled from self._error
@@ -49,9 +49,15 @@ class UserTask:
         return self._result
 
     def interrupt(self) -> None:
-        """Cancel only the function. Its result or error still becomes that of `run`."""
-        if not self._is_finished:
+        """Cancel the function, unless it is already cleaning up. Its result or error still becomes that of `run`."""
+        if not self.is_cancelled and not self._is_interrupted:
+            self._is_interrupted = True
             self._cancel()
+
+    async def join(self, seconds: float) -> None:
+        """Wait up to `seconds` for the function to finish."""
+        if not self._is_finished:
+            await self._waiters.wait(self._driver, seconds)
 
     async def _record(self, returned: Awaitable[object]) -> None:
         try:
@@ -62,4 +68,5 @@ class UserTask:
     def _on_done(self, _: None, error: BaseException | None) -> None:
         self._error = error or self._error
         self._is_finished = True
+        self._cancel = lambda: None
         self._waiters.wake_all(self._driver)
