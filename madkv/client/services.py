@@ -47,7 +47,11 @@ class StoreService(MultiService):
             cancel_limit()
             return succeed(None) if self.running else self.store.close()
 
-        cancel_limit = self.store._driver.call_later(self._stop_seconds, close)
+        def give_up() -> None:
+            log.warn("closing the client, although its services still run after {s} s", s=self._stop_seconds)
+            close()
+
+        cancel_limit = self.store._driver.call_later(self._stop_seconds, give_up)
         stopped: Deferred[Any] = super().stopService()
         return stopped.addCallback(close)
 

@@ -122,6 +122,8 @@ class _Timers:
 class _Driver(ReactorDriver):
     """Tells time by the store's clock, and connects to the store through pipes."""
 
+    standalone_can_exit = False
+
     def __init__(self, clock: Any, port: ClientPort, ids: Iterator[int]) -> None:
         self._reactor = clock
         self._tls = None

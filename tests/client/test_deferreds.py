@@ -184,6 +184,13 @@ class RunTests(OnAClock):
         self.error(running, LockLost)
         self.result(taking)
 
+    def test_a_function_that_goes_on_after_a_loss_is_reported(self):
+        self.store.lock("job", seconds=3).run(lambda: Deferred().addErrback(lambda _: Deferred()))
+        self.advance()
+        self.other.delete("job")
+        self.advance(60)
+        self.assertIn("the lock job was lost 5 s ago, but its function is still running", self.notices[-1])
+
     def test_a_function_that_notices_the_loss_itself_is_cancelled_too(self):
         async def work():
             await self.other.delete("job")

@@ -77,7 +77,7 @@ async def test_watch_holder_yields_what_lock_holder_would(face):
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_deleted_registration_returns_with_its_latest_value(face):
+async def test_a_deleted_or_overwritten_registration_returns_with_its_latest_value(face):
     async def program(store):
         changes = store.watch(key="workers/a")
         await first(1, changes)
@@ -87,6 +87,8 @@ async def test_a_deleted_registration_returns_with_its_latest_value(face):
                 await result_of(registration.put("other", ""))
             await result_of(store.delete("workers/a"))
             assert [change.value for change in await first(4, changes)] == [b"idle", b"busy", None, b"busy"]
+            await result_of(store.put("workers/a", "permanent"))
+            assert [change.value for change in await first(2, changes)] == [b"permanent", b"busy"]
         assert await result_of(store.get("workers/a")) is None
 
     await play(face, program)

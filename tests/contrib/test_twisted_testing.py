@@ -31,6 +31,15 @@ class ClockTests(OnAClock):
         self.advance(6)
         self.assertEqual((0, False), (self.result(self.other.count()), lease.is_held))
 
+    def test_a_lock_survives_a_short_outage(self):
+        running = self.store.lock("job", seconds=30).run(Deferred)
+        self.advance()
+        self.server.disconnect(self.store)
+        self.advance(15)
+        self.server.reconnect(self.store)
+        self.advance(60)
+        self.assertNoResult(running)
+
     def test_jobs_keep_their_order_and_wait_for_their_delay(self):
         queue = self.store.queue("jobs")
         self.result(queue.put("late", delay=60))
@@ -73,6 +82,7 @@ class ClockTests(OnAClock):
             store.live_copy().start()
             store.transact(lambda txn: Deferred())
             self.advance(1)
+        self.server.client().lock("connecting", wait=5).acquire()
         self.server.close()
         self.assertEqual([], self.clock.getDelayedCalls())
         self.doCleanups()

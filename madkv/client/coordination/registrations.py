@@ -17,8 +17,9 @@ from madkv.wire.writes import RENEW
 class Registration(Lease):
     """A key that exists while its owner runs and reaches the store. It has the members of a Lease.
 
-    If the key has expired or was deleted, the next renewal writes it again. So `is_held` says whether the key is
-    listed, and the end of the block raises no error. `put` accepts only this key, and changes its value.
+    If the key has expired, or was deleted or overwritten by `store.put`, the next renewal writes it again. So `is_held`
+    says whether the key is listed, and the end of the block raises no error. To change the value, pass the key to this
+    object's `put`.
     """
 
     def __init__(self, key: bytes | str, value: bytes | str, seconds: float | timedelta, on_lost: None = None) -> None:
@@ -49,7 +50,8 @@ class Registration(Lease):
 
     async def _renew_once(self, grant: Grant, ops: StoreOps) -> bool:
         sent = ops.now()
-        if not await ops.write(RENEW, grant.key, encode_number(grant.number)) or await ops.get(self.key) is None:
+        is_renewed = await ops.write(RENEW, grant.key, encode_number(grant.number))
+        if not is_renewed or not (await ops.key_info(self.key)).is_leased:  # A plain write would make it permanent.
             grant.expires_at = 0.0
             self._check_loss()
             await self._write(grant, ops)

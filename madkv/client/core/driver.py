@@ -33,6 +33,8 @@ class Driver(Protocol):
     """The retryable errors raised by `connect`, and by a request whose connection is lost."""
     cancelled: type[BaseException]
     """The exception raised in a cancelled coroutine."""
+    standalone_can_exit: bool = True
+    """Whether a lost connection to a standalone server suggests that it has exited, and taken its leases along."""
 
     def process_mark(self) -> object:
         """Return a value that differs between a process and every process forked from it."""
