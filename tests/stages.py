@@ -13,7 +13,6 @@ import pytest
 DEFAULT = "test"
 GATE = "integration"
 DEEP = {
-    "releases": ("released/", "examples/", "e2e/test_upgrade"),
     "pypy": ("e2e/test_pypy.py",),
     "runbooks": ("containers/", "e2e/test_deployment.py", "e2e/test_machine.py", "e2e/test_reached.py"),
     "faults": ("commands/test_fresh_clone.py::test_the_fault_run",),
@@ -26,9 +25,11 @@ DEEP = {
         "contrib/celery/test_faults.py",
         "e2e/test_flooded_ports.py",
         "e2e/test_tls_crowd.py",
+        "examples/test_cron_under_faults.py",
         "gateway/test_tools.py",
         "server/test_overload.py",
     ),
+    "releases": ("released/", "examples/", "e2e/test_upgrade"),
     "features": ("",),
 }
 """Prefixes of the ids of each deep stage's tests. The first match counts, so `features` takes all that remain."""
