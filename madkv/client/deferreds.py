@@ -3,9 +3,9 @@
 The logic is in the base classes, as coroutines. These subclasses only start them.
 """
 
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from datetime import timedelta
-from functools import cached_property, wraps
+from functools import cached_property
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred, succeed
@@ -13,20 +13,23 @@ from twisted.internet.defer import Deferred, succeed
 from madkv.client.bounds import Bound, refuses_lone_bound
 from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.leases import AsyncLease
-from madkv.client.coordination.live_copy import AsyncLiveCopy
+from madkv.client.coordination.live_copy import AsyncLiveCopy, Pairs
 from madkv.client.coordination.locks import AsyncLock
 from madkv.client.coordination.registrations import AsyncRegistration
 from madkv.client.coordination.semaphores import AsyncSemaphore
+from madkv.client.coordination.transaction_base import Transaction
 from madkv.client.coordination.transactions import TransactionAdapter
 from madkv.client.coordination.watches import Change, Item, Watch
 from madkv.client.core.pairs import AsyncKeys, AsyncPairs
 from madkv.client.queues.api import AsyncQueue
+from madkv.client.queues.stored import Job, QueueCounts
+from madkv.wire.codec import Pair
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Started(Deferred[T], Coroutine[Any, Any, T]):
+class Started(Deferred[T], Coroutine[Deferred[T], Any, T]):
     """The Deferred of a coroutine that has been started.
 
     It is also a coroutine, as these methods' results are with asyncio. So `Deferred.fromCoroutine` accepts it.
@@ -62,22 +65,20 @@ class Started(Deferred[T], Coroutine[Any, Any, T]):
         self._steps.close()
 
 
-def started(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Started[T]]:
-    """Turn a coroutine method into one that starts at once."""
-
-    @wraps(method)
-    def start(*args: P.args, **kwargs: P.kwargs) -> Started[T]:
-        return Started(method(*args, **kwargs))
-
-    return start
-
-
 class TwistedLease(AsyncLease):
     """The Twisted client's lease."""
 
-    release = started(AsyncLease.release)
-    wait_until_lost = started(AsyncLease.wait_until_lost)
-    put = started(AsyncLease.put)
+    def release(self) -> Started[None]:
+        """Release the lock or lease."""
+        return Started(super().release())
+
+    def wait_until_lost(self) -> Started[None]:
+        """Wait until `is_held` is False, whether through loss or release."""
+        return Started(super().wait_until_lost())
+
+    def put(self, key: bytes | str, value: bytes | str) -> Started[None]:
+        """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry."""
+        return Started(super().put(key, value))
 
     def acquire(self) -> Started[Self]:
         """Acquire the lock or lease without `async with`, and return it. Keep a reference, and call `release` later."""
@@ -95,7 +96,9 @@ class TwistedLease(AsyncLease):
 class TwistedLock(TwistedLease, AsyncLock):
     """The Twisted client's lock."""
 
-    set_value = started(AsyncLock.set_value)
+    def set_value(self, value: bytes | str) -> Started[None]:
+        """Set the value that `lock_holder` reports, keeping the token."""
+        return Started(super().set_value(value))
 
 
 class TwistedSemaphore(TwistedLock, AsyncSemaphore):
@@ -109,15 +112,43 @@ class TwistedRegistration(TwistedLease, AsyncRegistration):
 class TwistedQueue(AsyncQueue):
     """The Twisted client's work queue."""
 
-    put = started(AsyncQueue.put)
-    take = started(AsyncQueue.take)
-    done = started(AsyncQueue.done)
-    retry = started(AsyncQueue.retry)
-    counts = started(AsyncQueue.counts)
-    failed = started(AsyncQueue.failed)
-    requeue = started(AsyncQueue.requeue)
-    purge = started(AsyncQueue.purge)
-    close = started(AsyncQueue.close)
+    def put(
+        self, value: bytes | str, delay: float | timedelta = 0, priority: int = 0, txn: Transaction | None = None
+    ) -> Started[str]:
+        """Add a job, and return its id."""
+        return Started(super().put(value, delay, priority, txn))
+
+    def take(self, count: int = 1, wait: float | timedelta | None = None) -> Started[list[Job]]:
+        """Wait for a job, and return up to `count` of them; none after `wait` seconds."""
+        return Started(super().take(count, wait))
+
+    def done(self, job: Job, txn: Transaction | None = None) -> Started[bool]:
+        """Delete a job."""
+        return Started(super().done(job, txn))
+
+    def retry(self, job: Job, delay: float | timedelta = 0) -> Started[bool]:
+        """Count a failure, and return a job to the queue."""
+        return Started(super().retry(job, delay))
+
+    def counts(self) -> Started[QueueCounts]:
+        """Count the jobs in each state, and the workers."""
+        return Started(super().counts())
+
+    def failed(self, limit: int | None = 100) -> Started[list[Job]]:
+        """Return the oldest jobs that were set aside."""
+        return Started(super().failed(limit))
+
+    def requeue(self, id: str | None = None) -> Started[int]:
+        """Make the failed job with this id ready again, or all failed jobs."""
+        return Started(super().requeue(id))
+
+    def purge(self, id: str | None = None, *, failed: bool = False, waiting: bool = False) -> Started[int]:
+        """Delete the failed job with this id, or with `failed` all failed jobs, or with `waiting` those that wait."""
+        return Started(super().purge(id, failed=failed, waiting=waiting))
+
+    def close(self) -> Started[None]:
+        """Return the jobs that this worker still has, without counting a failure."""
+        return Started(super().close())
 
 
 class TwistedWatch(Watch[Item]):
@@ -143,8 +174,13 @@ class TwistedWatch(Watch[Item]):
 class TwistedLiveCopy(AsyncLiveCopy):
     """The Twisted client's live copy."""
 
-    close = started(AsyncLiveCopy.close)
-    newer_than = started(AsyncLiveCopy.newer_than)
+    def close(self) -> Started[None]:
+        """Stop following changes."""
+        return Started(super().close())
+
+    def newer_than(self, pairs: Mapping[bytes, bytes]) -> Started[Pairs]:
+        """Wait until the copy differs from the snapshot `pairs`, and return the new snapshot."""
+        return Started(super().newer_than(pairs))
 
     def start(self) -> Started[Self]:
         """Load the range and start following it without `async with`. Return this object; call `close` when done."""
@@ -154,13 +190,17 @@ class TwistedLiveCopy(AsyncLiveCopy):
 class TwistedPairs(AsyncPairs):
     """The iterator that the Twisted client's `pairs` returns."""
 
-    collect = started(AsyncPairs.collect)
+    def collect(self) -> Started[list[Pair]]:
+        """Return a list of the remaining pairs."""
+        return Started(super().collect())
 
 
 class TwistedKeys(AsyncKeys):
     """The iterator that the Twisted client's `keys` returns."""
 
-    collect = started(AsyncKeys.collect)
+    def collect(self) -> Started[list[bytes]]:
+        """Return a list of the remaining keys."""
+        return Started(super().collect())
 
 
 class DeferredTransaction(TransactionAdapter):
