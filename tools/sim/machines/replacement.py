@@ -20,7 +20,7 @@ from madkv.wire import codec
 from tools.sim.machines.damage import DamageSimulation, SpreadDamageSimulation
 from tools.sim.machines.damage_checks import Case
 from tools.sim.machines.hosts import Host
-from tools.sim.machines.simulation import PAUSES_SECONDS
+from tools.sim.machines.simulation import PAUSES_SECONDS, RESTART_SECONDS
 from tools.sim.machines.storage import Flaw
 from tools.sim.reactor import Reactor
 from tools.sim.world import LocalClock
@@ -41,6 +41,8 @@ class ReplacementSimulation(DamageSimulation):
     _is_replacing = False
     _has_sole_voter = False
     _damaged: Case | None = None
+    _leaving: Host | None = None
+    """The machine to be replaced, unless it is lost. It keeps its supervisor until it is removed."""
 
     def _finish(self) -> None:
         super()._finish()
@@ -65,6 +67,7 @@ class ReplacementSimulation(DamageSimulation):
             flaw = Flaw.SCRUBBED  # A replica that stops would cost the group its majority.
         else:
             self._step("running machine", old)
+            self._leaving = old
             flaw = rng.choice((Flaw.SCRUBBED, Flaw.UNOPENABLE, Flaw.CRASHED))
         self._damaged = self._damage(host, replica, flaw)
         self._run_for(rng.choice((*PAUSES_SECONDS, 4, 4)))
@@ -75,9 +78,19 @@ class ReplacementSimulation(DamageSimulation):
             self._step("join first", old)
             self._join_new_machine()
             self._until(lambda: self._try_to_remove(number))
+        self._leaving = None
         self._until(lambda: f"the removed {old} is still running" if old.process else "")
         self.hosts.remove(old)
         self._publish_addresses()
+
+    def _exited(self, host: Host, why: BaseException) -> None:
+        super()._exited(host, why)
+        if host is self._leaving and "killed by signal" in str(why):  # The damaged replica's group may need it.
+            self.world.later(RESTART_SECONDS, self._restart_leaving)
+
+    def _restart_leaving(self) -> None:
+        if self._leaving is not None and self._leaving.process is None:
+            self._leaving.start(0, **self._options(self._leaving))
 
     def _step(self, kind: str, text: object) -> None:
         self.world.note(f"replacement: {kind}", lambda: str(text))
