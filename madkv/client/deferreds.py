@@ -49,7 +49,7 @@ class Started(Deferred[T], Coroutine[Deferred[T], Any, T]):
 
     def __await__(self) -> Generator[Any, None, T]:
         # If this object were yielded itself, Twisted 24.7 would take it for another coroutine to run.
-        return succeed(None).addCallback(lambda _: self).__await__()
+        return (yield from succeed(None).addCallback(lambda _: self))
 
     @cached_property
     def _steps(self) -> Generator[Any, Any, T]:

@@ -21,7 +21,8 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger, LogLevel
 
-from madkv.client.coordination.watches import Change, Watch
+from madkv.client.coordination.watches import Change
+from madkv.client.deferreds import TwistedWatch
 from madkv.errors import MadKVError
 from madkv.gateway.commands.keys import Glob
 from madkv.gateway.execute import Executor
@@ -65,7 +66,7 @@ class Bus:
         self._gateway_id = secrets.token_bytes(ID_BYTES)
         self._sequence = count(1)
         self._members: dict[int, tuple[Subscriber, dict[Subscription, bool]]] = {}  # by the connection's number
-        self._watch: Watch[list[Change]] | None = None
+        self._watch: TwistedWatch[list[Change]] | None = None
         self._reading: Deferred[Any] | None = None
         self._joining: dict[int, Deferred[None]] = {}  # the members that wait for the watch to start
         self._checks = LoopingCall(self._check_silence)  # runs from then on
@@ -159,11 +160,11 @@ class Bus:
 
     # --- The watch ----------------------------------------------------------------------------------------------------
 
-    async def _follow(self, watch: Watch[list[Change]]) -> None:
+    async def _follow(self, watch: TwistedWatch[list[Change]]) -> None:
         latest: dict[bytes | None, bytes] = {}  # the sequence number of each key that exists
         try:
             while self._watch is watch:
-                self._reading = reading = Deferred.fromCoroutine(watch.news())
+                self._reading = reading = watch.news()
                 for changes in await reading:
                     if self._watch is watch:
                         self._take(changes, latest)
