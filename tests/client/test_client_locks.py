@@ -79,20 +79,10 @@ def test_a_client_that_waits_for_a_lock_does_not_hold_it(steps: Played) -> None:
 def test_a_free_lock_is_taken_although_its_grant_was_answered_late(steps: Played, wait: float | None) -> None:
     """The 1 s lease has expired when the response arrives. The key never changes again, so a watch would hang."""
     group = steps.group
-    first = enter(lock_of(Played(group)))
     late = [2.0]
-
-    def release() -> None:
-        if group.time > 9 and first.is_held:
-            leave(first)
-
-    def answer(kind: int) -> None:
-        if kind == GRANT and late and not first.is_held:
-            group.pass_time(late.pop())
-
-    steps.on_pause, steps.after_write = release, answer
-    enter(AsyncLock(lambda: steps, b"lock", 1, b"", wait))
-    assert not late and group.time < 13
+    steps.after_write = lambda kind: kind == GRANT and late and group.pass_time(late.pop())
+    assert enter(AsyncLock(lambda: steps, b"lock", 1, b"", wait)).is_held
+    assert not late and group.time < 3
 
 
 def test_waiting_for_a_lock_times_out_if_every_grant_is_answered_late(steps: Played) -> None:

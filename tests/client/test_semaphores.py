@@ -114,22 +114,19 @@ def test_keys_under_its_name_are_not_even_read(group: Group) -> None:
 class Suspending(Played):
     """A client whose watches stay suspended until `wake`, and never time out."""
 
-    pending: tuple[Deferred[None], bytes, bytes, list[tuple[bytes, bytes]]] | None = None
+    pending = None
 
-    async def watch(self, start: bytes, before: bytes, position: bytes | None, seconds: int) -> bytes:
-        if position is not None:
-            self.pending = Deferred(), start, before, list(self.group.pairs.pairs(start, before))
+    async def watch(self, start, before, position, seconds):
+        if position is not None and not self.changes(start, before, position):
+            self.pending = Deferred(), (start, before, position)
             await self.pending[0]
-        return b"position"
+        return self.response(start, before, position)
 
     def wake(self) -> bool:
         """Resume the watch if its range has changed. Return whether it has."""
-        if self.pending is None:
+        if self.pending is None or self.pending[0].called or not self.changes(*self.pending[1]):
             return False
-        waiter, start, before, seen = self.pending
-        if waiter.called or list(self.group.pairs.pairs(start, before)) == seen:
-            return False
-        waiter.callback(None)
+        self.pending[0].callback(None)
         return True
 
 
@@ -161,6 +158,19 @@ def test_a_departure_wakes_few_waiters_and_always_the_next_holder(group: Group, 
         else:
             acquiring.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
     assert group.pairs == group.leases == {}
+
+
+@pytest.mark.parametrize("count", [1, 10])
+def test_the_reads_of_a_waiter_do_not_grow_with_the_queue(group: Group, count: int) -> None:
+    waiters = [(semaphore_of(ops := Suspending(group), count, None), ops) for _ in range(30 * count)]
+    for permit, _ in waiters:
+        Deferred.fromCoroutine(permit.acquire())
+    for permit, _ in waiters:
+        leave(permit)
+        for _, ops in waiters:
+            ops.wake()
+    assert group.pairs == {}
+    assert max(ops.pairs_read for _, ops in waiters) <= 7 * count + 4
 
 
 def test_a_permit_whose_key_was_deleted_is_lost(group: Group) -> None:

@@ -1,12 +1,16 @@
 """Locks: keys that only one client can own at a time, built on leases. No I/O; shared by all clients.
 
-A lock's name is a key. If the key is absent, the client obtains a lease, then writes the key attached to that lease,
-provided that it is still absent. The group prefixes the value with the number of this transaction, which is the lock's
-fencing token. The lease number cannot serve as the token, because a client with an older lease can acquire the lock
-later.
+A lock's name is a key. The client obtains a lease, then writes the key attached to that lease, provided that it is
+absent. The group prefixes the value with the number of this transaction, which is the lock's fencing token. The lease
+number cannot serve as the token, because a client with an older lease can acquire the lock later.
+
+If the lock is taken or others wait for it, the client writes a *ticket* on its lease, and waits until the lock and all
+tickets with lower lease numbers are gone. Taking the lock deletes the ticket. Mutual exclusion rests on the lock's key
+alone, so a client without a ticket can only overtake: one with `wait=0`, or of a release before 0.12.0.
 """
 
 import math
+import re
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -15,16 +19,21 @@ from madkv.client.coordination.leases import AsyncLease, Grant, Lease
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.waiters import Waiters
+from madkv.client.coordination.waiting_queue import WaitingQueue
 from madkv.errors import InvalidArgument, LockLost, LockTaken, LockTimedOut, TimedOut, shown
-from madkv.limits import WATCH_SECONDS_MAX
+from madkv.limits import KEY_BYTES_MAX
 from madkv.model.arguments import check_key, check_seconds, check_value
-from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number
+from madkv.wire.transactions import Change, ReadSet, Verdict, decode_number, encode_number
 
 NO_RESPONSE = "no answer in time"
 OWN_LOCK = "this client itself holds it, and it is not reentrant"
 OWN_LOCK_SECONDS = 1.0
 """How long a client waits for its own lock before it says so. Its threads or tasks may just be taking turns."""
 NUMBER_BYTES = len(encode_number(0))
+NUMBER_MAX = 2**64 - 1
+TICKET = b"\0waiter/%016x"
+"""What follows the lock's name in a ticket's key. The number is that of the waiter's lease."""
+TICKET_PATTERN = re.compile(rb"\0waiter/[0-9a-f]{16}")
 
 Holder = tuple[int, bytes]
 """The fencing token and the value of a lock."""
@@ -60,11 +69,7 @@ class Lock(Lease):
         self._setters: list[Waiters] = []  # the running `set_value` call, followed by those that wait for it
         self._resource_keys = [name]
         self._value = value
-        self._wait = None if wait == math.inf else wait
-        self._watched = name, name + b"\0"  # a change in this range may free the lock
-        self._holder_keys = [name]  # the keys of those who kept this client from acquiring it
-        self._holder: bytes | None = None  # the holder's entry, if the store has only just reported it
-        self._expects_free = False  # whether to try for the lock without reading it first
+        self._wait = math.inf if wait is None else wait
 
     @property
     def shown(self) -> str:
@@ -73,90 +78,110 @@ class Lock(Lease):
 
     async def _acquire(self, ops: StoreOps) -> None:
         """Wait for the lock. Raises LockTaken after `wait` seconds."""
-        self._holder, self._setters = None, []  # a forked process may have inherited a running call
-        self._expects_free = self._wait != 0  # With `wait=0`, the program may be polling a lock that is taken.
-        if self._wait is None:
-            await self._wait_until_acquired(ops, None)
+        self._setters = []  # a forked process may have inherited a running call
+        acquiring = self._wait_until_acquired(ops, ops.now() + self._wait)
+        if self._wait == math.inf:
+            await acquiring
         else:
-            deadline = ops.now() + self._wait
             try:
-                await ops.within(self._wait, self._resource_keys, self._wait_until_acquired(ops, deadline))
+                await ops.within(self._wait, self._resource_keys, acquiring)
             except LockTimedOut:
                 raise
             except TimedOut as why:
-                raise self._refusal(ops, str(why)) from why
+                raise LockTimedOut(f"cannot get {self.shown}: {why}") from why
         grant = self._first_grant()
         grant.holds = self.name
         ops.held[self.name] = grant
 
-    async def _wait_until_acquired(self, ops: StoreOps, deadline: float | None) -> None:
-        position: bytes | None = None
-        while not await self._try_acquire(ops, deadline):
-            seconds = WATCH_SECONDS_MAX if deadline is None else deadline - ops.now()
-            if seconds <= 0:
-                raise self._refusal(ops, NO_RESPONSE)
-            self._holder = None  # the lock may be released from now on, even if the store stops responding
-            is_own = self._own_holder(ops) is not None
-            stop = ops.driver.call_later(OWN_LOCK_SECONDS, partial(self._tell_if_own, ops)) if is_own else lambda: None
-            try:
-                if position is not None and seconds < 1:
-                    await ops.pause(seconds)
-                else:
-                    # Without a position, a watch returns one immediately. The loop then checks the lock again, because
-                    # it may have been released before that position.
-                    position = await ops.watch(*self._watched, position, int(min(seconds, WATCH_SECONDS_MAX)))
-            finally:
+    async def _wait_until_acquired(self, ops: StoreOps, deadline: float) -> None:
+        while True:
+            self.token = 0
+            if await self._try_acquire(ops, deadline) and await self._ensure_valid(self._first_grant(), ops):
+                return
+            # The store was unreachable for too long, or an operator has deleted the waiter's key.
+            await self._discard(self._first_grant(), ops)
+            if ops.now() > deadline:
+                raise LockTimedOut(f"cannot get {self.shown}: {NO_RESPONSE}")
+
+    async def _try_acquire(self, ops: StoreOps, deadline: float) -> bool:
+        """Obtain a grant, and take the lock with it. Return False if the grant or its ticket was lost meanwhile."""
+        name, last = self.name, self.name + TICKET % NUMBER_MAX
+        await ops.ensure_routing(name)
+        if self._wait == 0 or len(last) > KEY_BYTES_MAX or len(ops.subranges(name, last)) > 1:
+            return await self._try_without_ticket(ops, deadline)
+        grant = await self._add_grant(ops, name)
+        no_tickets = ReadSet()
+        no_tickets.range_check(name + TICKET % 0, last, [])
+        verdict = await self._take(ops, grant, no_tickets, [])
+        if verdict.conflict is None:
+            return verdict.is_done
+        ticket = name + TICKET % grant.number
+        await execute(ops, ReadSet(), [Change(ticket, b"", grant.number)])
+        self._renew(grant)  # even while waiting
+        queue = WaitingQueue(name, ticket, ticket, 1, lambda key, _: key != ticket and self._is_in_queue(key))
+        while verdict.conflict is not None and await self._wait_in(queue, ops, deadline):
+            verdict = await self._take(ops, grant, ReadSet(), [Change(ticket, None)])
+        return verdict.is_done
+
+    async def _try_without_ticket(self, ops: StoreOps, deadline: float) -> bool:
+        queue = WaitingQueue(self.name, self.name, None, 1, lambda *_: True)
+        while True:
+            await self._wait_in(queue, ops, deadline)
+            grant = await self._add_grant(ops, self.name)
+            verdict = await self._take(ops, grant, ReadSet(), [])
+            if verdict.conflict is None:
+                return verdict.is_done
+            await self._discard(grant, ops)
+
+    def _is_in_queue(self, key: bytes) -> bool:
+        return key == self.name or TICKET_PATTERN.fullmatch(key, len(self.name)) is not None
+
+    async def _take(self, ops: StoreOps, grant: Grant, checks: ReadSet, changes: list[Change]) -> Verdict:
+        """Write the lock's key if it is absent, in a transaction with these further checks and changes."""
+        absent = ReadSet()
+        absent.value_check(self.name, None)
+        taken = Change(self.name, self._value, grant.number, is_stamped=True)
+        verdict = await execute(ops, ReadSet(absent + checks), [taken, *changes])
+        if verdict.is_done:
+            self.token = verdict.token
+            self.entry = encode_number(self.token) + self._value
+        return verdict
+
+    async def _wait_in(self, queue: WaitingQueue, ops: StoreOps, deadline: float) -> bool:
+        """Wait for this client's turn. Return False if it has lost its place. Raises LockTaken at the deadline."""
+        own = self._own_holder(ops)
+        stop = None if own is None else ops.driver.call_later(OWN_LOCK_SECONDS, partial(self._tell_if_own, own, ops))
+        try:
+            await queue.wait(ops, deadline)
+        finally:
+            if stop is not None:
                 stop()
+        if not queue.is_blocked:
+            return queue.has_place
+        value = shown((await self._holder_entry(queue, ops))[NUMBER_BYTES:])
+        taken = f"{self.shown} is taken: {value}" if value else f"{self.shown} is taken"
+        if self._own_holder(ops) is not None:
+            raise LockTaken(f"{taken}; {OWN_LOCK}")
+        raise LockTaken(taken if value else f"{taken} by another client")
+
+    async def _holder_entry(self, queue: WaitingQueue, ops: StoreOps) -> bytes:
+        """Return the entry of a client that keeps this one waiting; empty if that is unknown."""
+        return queue.ahead.get(self.name) or await ops.get(self.name) or b""
 
     def _own_holder(self, ops: StoreOps) -> Grant | None:
         """If this client itself holds the lock, or all permits, return one of those grants."""
-        grants: list[Grant | None] = [ops.held.get(key) for key in self._holder_keys]
-        return grants[0] if all(each is not None and each.expires_at > ops.now() for each in grants) else None
+        grant: Grant | None = ops.held.get(self.name)
+        return grant if grant is not None and grant.expires_at > ops.now() else None
 
-    def _tell_if_own(self, ops: StoreOps) -> None:
-        """Tell the program that it waits for itself. If many threads or tasks wait for one holder, only one does."""
-        if (grant := self._own_holder(ops)) is not None and not grant.is_awaited:
+    def _tell_if_own(self, grant: Grant, ops: StoreOps) -> None:
+        """Tell the program that it still waits for itself. If many threads or tasks wait for one holder, one does."""
+        if self._own_holder(ops) is grant and not grant.is_awaited:
             grant.is_awaited = True
             ops.notice(f"waiting for {self.shown}; {OWN_LOCK}")
 
-    def _refusal(self, ops: StoreOps, why: str) -> LockTaken:
-        """Return the error for a failed acquisition. `why` is the reason to give if the holder is unknown."""
-        if self._holder is None:
-            return LockTimedOut(f"cannot get {self.shown}: {why}")
-        value = shown(self._holder[NUMBER_BYTES:])
-        taken = f"{self.shown} is taken: {value}" if value else f"{self.shown} is taken"
-        if self._own_holder(ops) is not None:
-            return LockTaken(f"{taken}; {OWN_LOCK}")
-        return LockTaken(taken if value else f"{taken} by another client")
-
-    async def _try_acquire(self, ops: StoreOps, deadline: float | None) -> bool:
-        """Acquire the lock if it is free, and return whether that succeeded.
-
-        If the store responds so late that the grant has expired, retry until `deadline`.
-        """
-        while self._expects_free or (holder := await ops.get(self.name)) is None:
-            self._expects_free = False
-            self._holder = None
-            grant = await self._grant(ops, self.name)
-            self._grants.append(grant)
-            checks = ReadSet()
-            checks.value_check(self.name, None)
-            verdict = await execute(ops, checks, [Change(self.name, self._value, grant.number, is_stamped=True)])
-            if verdict.is_done:
-                self.token = verdict.token
-                self.entry = encode_number(self.token) + self._value
-                if await self._ensure_valid(grant, ops):
-                    return True
-            await self._discard(grant, ops)
-            # The loser of a race reads the winner's entry even after the deadline, so that it can name the holder.
-            if verdict.conflict is None and deadline is not None and ops.now() > deadline:
-                return False
-        self._holder = holder
-        return False
-
     async def _is_intact(self, ops: StoreOps) -> bool:
-        """Return whether this client still owns the key. An operator may have deleted it."""
-        return self._is_own(await ops.get(self.name))
+        """Return whether this client still owns the key, unless it is waiting. An operator may have deleted it."""
+        return not self.token or self._is_own(await ops.get(self.name))
 
     def _is_own(self, entry: bytes | None) -> bool:
         return entry is not None and entry[:NUMBER_BYTES] == encode_number(self.token)

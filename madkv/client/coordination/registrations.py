@@ -36,9 +36,7 @@ class Registration(Lease):
         return f"the registration {shown(self.key)}"
 
     async def _acquire(self, ops: StoreOps) -> None:
-        grant = await self._grant(ops, self.key)
-        self._grants.append(grant)
-        await self._write(grant, ops)
+        await self._write(await self._add_grant(ops, self.key), ops)
 
     async def _write(self, grant: Grant, ops: StoreOps) -> None:
         """Write the key. If its grant has expired, continue with a new lease number."""

@@ -3,21 +3,19 @@
 Each holder or waiter owns an entry attached to its lease. The entry's key consists of the semaphore's name, a slash and
 the lease number. Its value starts with the token of the transaction that wrote it, and tokens increase in log order. A
 client holds a permit if fewer than `count` entries have lower tokens. Later clients cannot overtake it and earlier ones
-eventually leave, so permits are granted in FIFO order. Clients from earlier releases rely on this format and this rule.
-
-A waiter cannot get a permit while its `count` nearest predecessors all remain, so it watches only their entries. A
-release therefore wakes about `count` waiters, however long the queue is.
+eventually leave, so permits are granted in FIFO order. Clients of 0.11.0 share this format and this rule.
 """
 
 import re
 from typing import Any
 
-from madkv.client.coordination.locks import NUMBER_BYTES, AsyncLock, Lock
+from madkv.client.coordination.leases import Grant
+from madkv.client.coordination.locks import NUMBER_BYTES, NUMBER_MAX, AsyncLock, Lock
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
+from madkv.client.coordination.waiting_queue import WaitingQueue
 from madkv.errors import InvalidArgument, shown
 from madkv.model.arguments import check_key
-from madkv.wire.pages import PageRange
 from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number
 
 SUFFIX = b"/%016x"
@@ -42,56 +40,42 @@ class Semaphore(Lock):
         """The semaphore's name, for use in messages."""
         return f"the semaphore {shown(self._semaphore)}"
 
-    async def _try_acquire(self, ops: StoreOps, deadline: float | None) -> bool:
-        """Join the queue on the first call. Return whether this client now holds a permit."""
-        while True:
-            if not self._grants:
-                await self._join(ops)
-            queue = await self._read_queue(ops)
-            if (self.entry, self.name) in queue:
-                earlier = queue[: queue.index((self.entry, self.name))]
-                if len(earlier) >= self._count:
-                    self._holder, self._holder_keys = earlier[0][0], [key for _, key in earlier[: self._count]]
-                    keys = [self.name, *(key for _, key in earlier[-self._count :])]
-                    self._watched = min(keys), max(keys) + b"\0"
-                    return False
-                if await self._ensure_valid(self._first_grant(), ops):
-                    return True
-            # The store was unreachable for too long, or an operator deleted the key.
-            await self._discard(self._first_grant(), ops)
-            if deadline is not None and ops.now() > deadline:
-                return False
+    async def _try_acquire(self, ops: StoreOps, deadline: float) -> bool:
+        """Join the queue, and wait for a permit. Return False if the grant or its entry was lost meanwhile."""
+        await ops.ensure_map()
+        name, prefix = self._semaphore, self._semaphore + b"/"
+        if len({group for group, _, _ in ops.subranges(prefix, name + SUFFIX % NUMBER_MAX)}) > 1:
+            raise InvalidArgument(f"the keys of {self.shown} belong to several partitions: choose another name")
+        grant = await self._add_grant(ops, prefix)
+        self.name = name + SUFFIX % grant.number
+        verdict = await execute(ops, ReadSet(), [Change(self.name, self._value, grant.number, is_stamped=True)])
+        if not verdict.is_done:
+            return False
+        self.token = verdict.token
+        self.entry = encode_number(self.token) + self._value
+        self._renew(grant)  # even while waiting
+        queue = WaitingQueue(name + SUFFIX % 0, name + SUFFIX % self.token, self.name, self._count, self._is_ahead)
+        return await self._wait_in(queue, ops, deadline)
 
-    async def _read_queue(self, ops: StoreOps) -> list[tuple[bytes, bytes]]:
-        """Return the queue as (entry, key) pairs in token order. It includes this client's entry and all earlier ones.
+    def _is_ahead(self, key: bytes, entry: bytes) -> bool:
+        """Return whether a pair is an entry with a lower token.
 
         Lease numbers and tokens come from the same counter, so an entry's lease number is always below its token. This
         bounds the range to read, and distinguishes entries from other keys with the same prefix, such as locks and
         nested semaphores.
         """
-        name, queue = self._semaphore, []
-        rest: PageRange | None = PageRange(name + SUFFIX % 0, name + SUFFIX % self.token)
-        while rest is not None:
-            pairs, rest = await ops.page(rest)
-            for key, entry in pairs:
-                suffix = SUFFIX_PATTERN.fullmatch(key, len(name))
-                if suffix and len(entry) >= NUMBER_BYTES and int(suffix[1], 16) < decode_number(entry[:NUMBER_BYTES]):
-                    queue.append((entry, key))
-        return sorted(queue)
+        suffix = SUFFIX_PATTERN.fullmatch(key, len(self._semaphore))
+        if suffix is None or len(entry) < NUMBER_BYTES:
+            return False
+        return int(suffix[1], 16) < decode_number(entry[:NUMBER_BYTES]) < self.token
 
-    async def _join(self, ops: StoreOps) -> None:
-        """Join the queue: obtain a lease, and write this client's entry attached to that lease."""
-        await ops.ensure_map()
-        first, last = self._semaphore + b"/", self._semaphore + SUFFIX % (2**64 - 1)
-        if len({group for group, _, _ in ops.subranges(first, last)}) > 1:
-            raise InvalidArgument(f"the keys of {self.shown} belong to several partitions: choose another name")
-        grant = await self._grant(ops, first)
-        self._grants.append(grant)
-        self.name = self._semaphore + SUFFIX % grant.number
-        change = Change(self.name, self._value, grant.number, is_stamped=True)
-        self.token = (await execute(ops, ReadSet(), [change])).token
-        self.entry = encode_number(self.token) + self._value
-        self._renew(grant)  # even while waiting
+    async def _holder_entry(self, queue: WaitingQueue, ops: StoreOps) -> bytes:
+        return min(queue.ahead.values())
+
+    def _own_holder(self, ops: StoreOps) -> Grant | None:
+        permits = [grant for key, grant in ops.held.items() if key[: -len(SUFFIX % 0)] == self._semaphore]
+        grants: list[Grant] = [grant for grant in permits if grant.expires_at > ops.now()]
+        return grants[0] if len(grants) >= self._count else None
 
 
 class AsyncSemaphore(AsyncLock, Semaphore):

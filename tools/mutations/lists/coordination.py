@@ -56,8 +56,8 @@ MUTATIONS: ByTitle = {
     "a semaphore that is not fair": [
         (
             "a place in a semaphore while earlier clients wait",
-            "client/coordination/semaphores.py",
-            [("if len(earlier) >= self._count:", "if len(earlier) > self._count:")],
+            "client/coordination/waiting_queue.py",
+            [("len(self.ahead) >= self._count", "len(self.ahead) > self._count")],
         ),
         (
             "a client that waits for a semaphore does not renew its lease",
@@ -67,19 +67,31 @@ MUTATIONS: ByTitle = {
     ],
     "a semaphore that counts or wakes the wrong clients": [
         (
-            "a semaphore's waiter watches only its nearest predecessor",
-            "client/coordination/semaphores.py",
-            [("earlier[-self._count :]", "earlier[-1:]")],
+            "a semaphore's waiter proceeds when its nearest predecessor has left",
+            "client/coordination/waiting_queue.py",
+            [(" or (len(self.ahead) < self._count and not self._is_complete)", "")],
         ),
         (
             "a semaphore's release wakes all waiters",
-            "client/coordination/semaphores.py",
-            [("earlier[-self._count :]", "earlier")],
+            "client/coordination/waiting_queue.py",
+            [("self._watched = min(keys),", "self._watched = self._start,")],
         ),
         (
             "a semaphore counts a key whose token is not above its lease number",
             "client/coordination/semaphores.py",
-            [(" and int(suffix[1], 16) < decode_number(entry[:NUMBER_BYTES]):", ":")],
+            [("return int(suffix[1], 16) < decode_number", "return decode_number")],
+        ),
+    ],
+    "a lock that is not fair": [
+        (
+            "a newcomer takes a free lock although others wait",
+            "client/coordination/locks.py",
+            [("        no_tickets.range_check(name + TICKET % 0, last, [])\n", "")],
+        ),
+        (
+            "a lock's holder keeps its ticket",
+            "client/coordination/locks.py",
+            [("[Change(ticket, None)]", "[]")],
         ),
     ],
 }
