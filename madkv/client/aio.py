@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from contextlib import suppress
 from copy import copy
 from datetime import timedelta
+from functools import partial
 from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from madkv.client.base import InFlightClient
@@ -56,7 +57,7 @@ from madkv.client.io.process_exit import at_child_exit
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.client.io.tls import shared_context
 from madkv.client.queues.api import AsyncQueue
-from madkv.errors import InUse
+from madkv.errors import InUse, TimedOut
 from madkv.limits import CLOSE_SECONDS_MAX
 from madkv.model.addresses import Address
 from madkv.model.arguments import ValuesByKey
@@ -549,12 +550,19 @@ class AsyncioDriver(Driver):
     def soon(self, do: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(do)
 
-    async def cancel_after(self, seconds: float, work: Coroutine[Any, Any, T], error_of: Callable[[], Exception]) -> T:
-        limit = asyncio.timeout(seconds)
+    async def limit(self, calls: CallsInFlight, work: Coroutine[Any, Any, T]) -> T:
+        task = asyncio.current_task()
+        assert task is not None
+        requests = task.cancelling()
+        calls.timeouts.add(call := partial(task.cancel))
         try:
-            async with limit:
-                return await work
-        except TimeoutError:
-            if not limit.expired():  # a transaction's function has raised it
+            return await work
+        except (TimedOut, asyncio.CancelledError) as error:
+            timed_out = calls.unwound()
+            # As with asyncio.timeout, a further cancellation takes precedence.
+            if call in calls.timeouts.deadlines or task.cancelling() > requests + 1 or isinstance(error, TimedOut):
                 raise
-        raise error_of()
+        finally:
+            if not calls.timeouts.remove(call):
+                task.uncancel()
+        raise timed_out

@@ -167,6 +167,35 @@ class CancellationTests(OnAClock):
         self.assertIn("in divide", self.result(failure))
 
 
+class TimeoutTests(OnAClock):
+    def test_concurrent_calls_share_a_timer_and_each_times_out_in_its_own_time(self):
+        store = self.server.client(timeout=0.5, notice=len)
+        self.result(store.put("key", ""))
+        timers = len(self.clock.getDelayedCalls())
+        calls = gatherResults([call for _ in range(100) for call in (store.get("key"), store.put("key", ""))])
+        self.assertLessEqual(len(self.clock.getDelayedCalls()), timers + 3)
+        self.result(calls)
+        self.server.disconnect(store)
+        calls = []
+        for _ in range(3):
+            calls.append((store.get("key"), store.put("key", "")))
+            self.advance(0.1)
+        self.advance(0.15)
+        for pair in calls:
+            for call in pair:
+                self.assertNoResult(call)
+            self.advance(0.1)
+            for call in pair:
+                self.error(call, TimedOut)
+
+    def test_a_cancelled_call_has_not_timed_out(self):
+        store = self.server.client(timeout=5)
+        self.result(store.put("key", ""))
+        for call in store.get("key"), store.put("key", ""), store.add("count"):
+            call.cancel()
+            self.failureResultOf(call, CancelledError)
+
+
 class RunTests(OnAClock):
     def test_a_loss_cancels_the_function_and_raises_even_if_it_catches_that(self):
         async def work():

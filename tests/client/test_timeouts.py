@@ -112,7 +112,8 @@ async def test_only_the_write_that_was_sent_has_an_unknown_outcome(face: str, na
             async with ClientOf(face, managers=cluster.managers_text, timeout=60) as store:
                 await store.transact(write_twice)
                 await store.delete("a")
-                is_silent, calls_of(store).timeout = True, 0.3
+                is_silent = True
+                calls_of(store).set_timeout(0.3)
                 calls = [store.get("a"), WRITES[name](store), store.put("k", "unsent"), store.get("a")]
                 errors = [failure.value for _, failure in await DeferredList(calls, consumeErrors=True)]
                 is_silent = False
@@ -135,11 +136,14 @@ async def test_writes_of_a_lock_time_out_and_the_client_goes_on(face: str) -> No
         await store.put("a", "1")
         async with store.lock("b") as lock:
             is_silent = True
-            store._calls.timeout = store._calls.for_locks.timeout = lock._ops.timeout = 0.3
+            store._calls.set_timeout(0.3)
+            store._calls.for_locks.set_timeout(0.3)
+            lock._ops.timeout = 0.3
             for call in lambda: lock.put("a", "2"), lambda: lock.set_value("2"):
                 with pytest.raises(WriteTimedOut):
                     await call()
-            is_silent, store._calls.timeout = False, 60
+            is_silent = False
+            store._calls.set_timeout(60)
         assert await store.get("a") == b"1"
         network.callFromThread(cluster.groups[0].servers[0].break_connections)
 
@@ -156,7 +160,7 @@ def test_a_write_whose_response_arrives_with_the_timeout_is_not_called_unexecute
     async def main() -> None:
         async with AsyncClient(server.address, timeout=60) as store:
             await store.put("late", "0")
-            store._calls.timeout = 0.3
+            store._calls.set_timeout(0.3)
             # The write is sent in the next iteration. The loop then stalls until the response and the timer are due.
             loop = asyncio.get_running_loop()
             loop.call_soon(loop.call_soon, stall)
@@ -183,7 +187,7 @@ async def test_a_twisted_transaction_that_wraps_the_cancellation_still_times_out
 
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text, timeout=60) as store:
         await store.put_many({"a": "", "k": ""})
-        store._calls.timeout = 0.3
+        store._calls.set_timeout(0.3)
         assert isinstance(await failure_of(store.transact(function)), TimedOut)
 
 

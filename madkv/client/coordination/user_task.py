@@ -14,8 +14,10 @@ class UserTask:
     and the client would then commit its transaction, or call it again.
     """
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: Driver, repeat_seconds: float | None = None) -> None:
+        """With `repeat_seconds`, a cancellation is repeated until the function has finished."""
         self._driver = driver
+        self._repeat_seconds = repeat_seconds
         self._cancel: Callable[[], object] = lambda: None
         self._result: Any = None
         self._error: BaseException | None = None
@@ -35,9 +37,10 @@ class UserTask:
         self._cancel = self._driver.start(self._record(returned), self._on_done).cancel
         while not self._is_finished:
             try:
-                await self._waiters.wait(self._driver)
+                await self._waiters.wait(self._driver, self._repeat_seconds if self.is_cancelled else None)
             except self._driver.cancelled:
                 self.is_cancelled = True
+            if self.is_cancelled:
                 self._cancel()
         try:
             if self.is_cancelled:

@@ -12,6 +12,7 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from collections.abc import Awaitable, Callable, Coroutine
     from typing import Any, Protocol, TypeVar
 
+    from madkv.client.core.inflight import CallsInFlight
     from madkv.model.addresses import Address
     from madkv.wire.pending_calls import Caller
 
@@ -72,9 +73,13 @@ class Driver(Protocol):
     def connect(self, address: Address, try_seconds: float) -> Awaitable[Caller]:
         """Connect to one of a host's addresses within CONNECT_SECONDS_MAX."""
 
-    async def cancel_after(self, seconds: float, work: Coroutine[Any, Any, T], error_of: Callable[[], Exception]) -> T:
-        """Run a coroutine. After `seconds`, cancel it, and raise `error_of()` as soon as it has unwound."""
+    async def limit(self, calls: CallsInFlight, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine as one of `calls.timeouts`. If that cancels it, raise the result of `calls.unwound`."""
         raise AssertionError("the blocking client's loop has a deadline instead")
+
+    def expire(self, call: Any) -> None:
+        """Cancel a call that `limit` has added to the timeouts."""
+        call()
 
     async def gather(self, coroutines: list[Coroutine[Any, Any, T]]) -> list[T]:
         """Run coroutines concurrently and return their results in order. If one fails, cancel the others."""
