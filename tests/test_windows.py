@@ -81,7 +81,7 @@ sys.platform = "win32"
 PORTABLE = (
     "-p madkv.client -p madkv.contrib -p madkv.cli -p madkv.status -m madkv.pytest_plugin -m madkv.host.console "
     "-m madkv.host.lookups -m madkv.host.os_errors -m madkv.rpc.client -m madkv.rpc.tls -m madkv.tls "
-    "-m madkv.shell.keys -m madkv.shell.prompt -m madkv.shell.terminal -m madkv.operate.status "
+    "-m madkv.shell.get_put -m madkv.shell.keys -m madkv.shell.prompt -m madkv.shell.terminal -m madkv.operate.status "
     "-m madkv.host.sync -m madkv.operate.backups.backup -m madkv.operate.backups.backup_file "
     "-m madkv.operate.backups.backup_stream"
 ).split()

@@ -1,7 +1,6 @@
-"""The commands for single keys, `madkv list`, and the exit statuses that they share with `export` and `import`."""
+"""`madkv list`, and the commands for keys other than `get` and `put`."""
 
 import os
-import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Coroutine, Iterator
@@ -11,17 +10,15 @@ from typing import Any, BinaryIO, TypeVar
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.operations import delete_range
 from madkv.client.coordination.store_ops import StoreOps
-from madkv.client.core.detours import FROM_HERE
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.fast_path import FastPath
-from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
-from madkv.host.console import clear_progress, fail, show_progress, tell
-from madkv.limits import VALUE_BYTES_MAX
+from madkv.errors import InvalidArgument, MadKVError, OutcomeUnknown
+from madkv.host.console import clear_progress, show_progress
 from madkv.model.arguments import check_key, range_of
 from madkv.model.wording import counted
+from madkv.shell.commands import DONE, command, missing, notice
 from madkv.shell.jsonl import format_line
-from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED
-from madkv.shell.words import parse_ttl, show, show_field, show_text, show_ttl
+from madkv.shell.words import parse_ttl, show, show_field, show_ttl
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.pages import PageRange
@@ -29,59 +26,25 @@ from madkv.wire.transactions import decode_deleted
 from madkv.wire.ttls import WITH_TTLS, take_ttls
 from madkv.wire.writes import DELETE
 
-DONE, UNMET, REFUSED, UNREACHABLE, OUTCOME_UNKNOWN = range(5)
-OUTPUT_CLOSED = 141
-"""The status of a program that SIGPIPE has killed."""
-CHUNK_BYTES = 1 << 18
 DELETES_AT_ONCE = 1000
 
 T = TypeVar("T")
 _Page = tuple[list[codec.Pair], list[int], PageRange | None]
 
 
-def command(work: Callable[[Namespace, BlockingClient, BinaryIO], int]) -> Callable[[Namespace], int]:
-    """Give a command its client and its stdout, and turn its errors into a message and an exit status."""
+def with_client(work: Callable[[Namespace, BlockingClient, BinaryIO], int]) -> Callable[[Namespace], int]:
+    """Like `command`, for one that needs a client."""
 
+    @command
     @wraps(work)
-    def run(options: Namespace) -> int:
-        # If stdout is closed, the next socket gets its descriptor, and the output would be sent to the store.
-        if sys.stdout is None:
-            return fail(options.command, "stdout must be open", REFUSED)
-        try:
-            with (
-                BlockingClient(
-                    options.server,
-                    managers=options.managers,
-                    notice=notice,
-                    timeout=options.timeout or None,
-                ) as client,
-                open(1, "wb", closefd=False) as output,  # under PYTHONUNBUFFERED, sys.stdout.buffer has short writes
-            ):
-                return work(options, client, output)
-        except BrokenPipeError:
-            return OUTPUT_CLOSED
-        except (OutcomeUnknown, InternalError) as error:
-            return fail(options.command, _with_advice(error), OUTCOME_UNKNOWN)
-        except (TimedOut, ClusterUnreachable) as error:
-            return fail(options.command, _with_advice(error), UNREACHABLE)
-        except (MadKVError, OSError) as error:
-            return fail(options.command, error, REFUSED)
+    def run(options: Namespace, output: BinaryIO) -> int:
+        timeout = options.timeout or None
+        with BlockingClient(options.server, managers=options.managers, notice=notice, timeout=timeout) as client:
+            status = work(options, client, output)
+            output.flush()  # Closing the client can take a second.
+            return status
 
     return run
-
-
-def _with_advice(error: MadKVError) -> str:
-    advice = "see `madkv status`"
-    return f"{error}; {advice}" if isinstance(error, TimedOut) and advice not in str(error) else str(error)
-
-
-def notice(text: str) -> None:
-    """In a terminal, say what the command is waiting for. Elsewhere, only the timeout's message gives the reason.
-
-    The exception is a port that is not published, because waiting rarely helps then.
-    """
-    if os.isatty(2) or FROM_HERE in text:
-        tell(f"madkv: {text}")
 
 
 def run_long(client: BlockingClient, work: Callable[[CallsInFlight, Callable[[], None]], Coroutine[Any, Any, T]]) -> T:
@@ -97,78 +60,27 @@ def run_long(client: BlockingClient, work: Callable[[CallsInFlight, Callable[[],
     return client._call(run)
 
 
-def stdin_chunks() -> Iterator[bytes]:
-    """Iterate over stdin. Unlike a buffered read, this fails on a non-blocking pipe instead of ending early."""
-    if sys.stdin is None:
-        raise InvalidArgument("stdin must be open")
-    chunks = iter(partial(os.read, 0, CHUNK_BYTES), b"")
-    if not os.isatty(0):
-        return chunks
-    tell(f"madkv: reading from the terminal; {'Ctrl-Z' if os.name == 'nt' else 'Ctrl-D'} ends the input")
-    lines = list(chunks)  # after an early error, the user's shell would execute the rest of a paste
-    if any(len(line) >= CANONICAL_BYTES_MAX for line in lines):
-        raise InvalidArgument(TRUNCATED)
-    return iter(lines)
-
-
-@command
-def put(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
-    """Implement `madkv put`."""
-    key = check_key(options.key)
-    if options.value == b"-" and not options.has_double_dash:  # For `import` and `restore`, a dash means stdin.
-        raise InvalidArgument("to store stdin, omit VALUE; to store a dash, write -- before it")
-    value = _read_value() if options.value is None else options.value
-    if not options.if_absent:
-        client.put(key, value, options.seconds)
-    elif not client.compare_and_swap(key, None, value, options.seconds):
-        return fail("put", f"the key {show(key)} exists already", UNMET)
-    return DONE
-
-
-def _read_value() -> bytes:
-    value = bytearray()
-    for chunk in stdin_chunks():
-        value += chunk
-        if len(value) > VALUE_BYTES_MAX:
-            raise InvalidArgument(f"a value has at most {VALUE_BYTES_MAX:,} bytes; stdin has more")
-    return bytes(value)
-
-
-@command
-def get(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
-    """Implement `madkv get`."""
-    value = client.get(options.key)
-    if value is None:
-        return _missing(options)
-    output.write(f"{show_text(value)}\n".encode() if output.isatty() else value)
-    return DONE
-
-
-def _missing(options: Namespace) -> int:
-    return fail(options.command, f"the key {show(options.key)} does not exist", UNMET)
-
-
-@command
+@with_client
 def ttl(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv ttl`."""
     info = client.key_info(options.key)
     if not info.exists:
-        return _missing(options)
+        return missing(options)
     output.write(f"{show_ttl(info.seconds_left, info.is_leased)}\n".encode())
     return DONE
 
 
-@command
+@with_client
 def expire(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv expire`."""
     try:
         seconds = parse_ttl(os.fsdecode(options.seconds))
     except ValueError:
         raise InvalidArgument(f"SECONDS must be a number, or none; it is {show(options.seconds)}") from None
-    return DONE if client.expire(options.key, seconds) else _missing(options)
+    return DONE if client.expire(options.key, seconds) else missing(options)
 
 
-@command
+@with_client
 def increment(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv increment`."""
     try:
@@ -179,7 +91,7 @@ def increment(options: Namespace, client: BlockingClient, output: BinaryIO) -> i
     return DONE
 
 
-@command
+@with_client
 def delete(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv delete`."""
     if options.keys:
@@ -244,7 +156,7 @@ def delete_with_progress(
         clear_progress()
 
 
-@command
+@with_client
 def list_keys(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv list`."""
     omitted = 0

@@ -11,13 +11,14 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.queues.stored import Job, StoredQueue
 from madkv.errors import InvalidArgument, shown
 from madkv.host.console import tell
+from madkv.shell.commands import DONE, UNMET
 from madkv.shell.jsonl import bytes_field
-from madkv.shell.keys import DONE, UNMET, command, run_long
+from madkv.shell.keys import run_long, with_client
 
 VALUE_BYTES_SHOWN = 100
 
 
-@command
+@with_client
 def queue(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Run one action on a queue."""
     stored, action, job_id = StoredQueue(options.name, failures_max=1), options.action, options.id

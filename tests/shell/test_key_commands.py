@@ -27,6 +27,7 @@ from madkv.wire.boxes import COMMAND, Box
 from tests.certified import Certificates
 from tests.client.proxy import Fate, Proxy
 from tests.e2e.access import succeed
+from tests.imports import loaded_by
 from tests.processes import ROOT, ServerProcess, StoreProcess, free_address, madkv_command
 from tests.shell.terminal import SECONDS_MAX, Terminal
 from tools.harness import forking
@@ -464,3 +465,9 @@ def test_put_refuses_a_dash_that_may_mean_stdin(madkv: Script, store: BlockingCl
     assert store.get("k") is None
     assert madkv("put", *words[:-1], "--", "-") == Done(0)
     assert store.get("k") == b"-"
+
+
+def test_get_and_put_load_only_the_core_of_the_client() -> None:
+    loaded = loaded_by("madkv.shell.get_put")
+    assert [name for name in loaded if name.startswith(("madkv.client.blocking", "madkv.client.coordination"))] == []
+    assert "logging" not in loaded

@@ -1,0 +1,79 @@
+"""`madkv get` and `madkv put`. Scripts run them in loops, so they do without the imports of a BlockingClient."""
+
+import time
+from argparse import Namespace
+from collections.abc import Callable
+from typing import BinaryIO, TypeVar
+
+from madkv.client.certificates import default_tls_files
+from madkv.client.connector import connector
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.io.event_loop import Loop
+from madkv.client.io.fast_path import FastPath
+from madkv.errors import InvalidArgument, MadKVError
+from madkv.host.console import fail
+from madkv.limits import VALUE_BYTES_MAX
+from madkv.model.arguments import check_key, check_timeout, check_value
+from madkv.shell.commands import DONE, UNMET, command, missing, notice, stdin_chunks
+from madkv.shell.words import show, show_text
+from madkv.wire.writes import PUT
+
+T = TypeVar("T")
+
+
+def _call(options: Namespace, call: Callable[[FastPath], T]) -> T:
+    """Connect, and make one call within --timeout."""
+    timeout = check_timeout(options.timeout or None)
+    loop = Loop(connector(default_tls_files(options.server, options.managers)))
+    loop.deadline = None if timeout is None else time.monotonic() + timeout
+    path = FastPath(loop, CallsInFlight(loop, options.server, options.managers, notice))
+    try:  # Any other exception, such as KeyboardInterrupt, may leave the FastPath inconsistent.
+        result = call(path)
+    except MadKVError:
+        path.close()
+        raise
+    path.close()
+    return result
+
+
+@command
+def get(options: Namespace, output: BinaryIO) -> int:
+    """Implement `madkv get`."""
+    key = check_key(options.key)
+    value = _call(options, lambda path: path.get(key))
+    if value is None:
+        return missing(options)
+    output.write(f"{show_text(value)}\n".encode() if output.isatty() else value)
+    return DONE
+
+
+@command
+def put(options: Namespace, output: BinaryIO) -> int:
+    """Implement `madkv put`."""
+    key = check_key(options.key)
+    if options.value == b"-" and not options.has_double_dash:  # For `import` and `restore`, a dash means stdin.
+        raise InvalidArgument("to store stdin, omit VALUE; to store a dash, write -- before it")
+    value = check_value(_read_value() if options.value is None else options.value)
+    if options.seconds is None and not options.if_absent:
+        _call(options, lambda path: path.write(PUT, key, value))
+        return DONE
+    from madkv.client.coordination.operations import compare_and_swap, put_for
+    from madkv.client.coordination.store_ops import StoreOps
+
+    async def write(calls: CallsInFlight) -> bool:
+        if options.if_absent:
+            return await compare_and_swap(StoreOps(calls), key, None, value, options.seconds)
+        await put_for(calls, key, value, options.seconds)
+        return True
+
+    is_written = _call(options, lambda path: path.run(write(path.calls)))
+    return DONE if is_written else fail("put", f"the key {show(key)} exists already", UNMET)
+
+
+def _read_value() -> bytes:
+    value = bytearray()
+    for chunk in stdin_chunks():
+        value += chunk
+        if len(value) > VALUE_BYTES_MAX:
+            raise InvalidArgument(f"a value has at most {VALUE_BYTES_MAX:,} bytes; stdin has more")
+    return bytes(value)
