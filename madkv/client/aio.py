@@ -304,7 +304,7 @@ class AsyncClient(InFlightClient):
         return AsyncLiveCopy(self._current_calls, BatchedChanges(start, end, prefix))
 
     async def count(self, *, prefix: Bound = None, start: Bound = None, end: Bound = None) -> int:
-        """Return the number of keys in a range. Like `keys`, this reads page by page, and transfers no values."""
+        """Return the number of keys in a range. The servers count page by page, and send only numbers."""
         return await count(self._current_calls(), start, end, prefix)
 
     @overload

@@ -18,7 +18,7 @@ from madkv.gateway.store_access import names_of
 from madkv.gateway.values import type_of
 from madkv.gateway.view import Session
 from madkv.limits import KEY_BYTES_MAX
-from madkv.wire.pages import PageRange
+from madkv.wire.pages import BOUND_BYTES_MAX, PageRange
 
 PAGE_PAIRS = 1000
 PAGE_REQUESTS = 16
@@ -132,7 +132,15 @@ async def keys(keyspace: Keyspace, session: Session, pattern: bytes) -> Reply:
 
 @command("dbsize", 1, Kind.KEYSPACE)
 async def dbsize(keyspace: Keyspace, session: Session) -> Reply:
-    return sum([len(page) async for page in keyspace.pages(session.prefix)])
+    executor, prefix = keyspace.executor, session.prefix
+    reserved, last = prefix + RESERVED, b"\xff" * BOUND_BYTES_MAX
+    total = 0
+    for start, before in (prefix, reserved), (reserved + last, prefix + last):
+        rest: PageRange | None = PageRange(start[:BOUND_BYTES_MAX], before[:BOUND_BYTES_MAX], keys_only=True)
+        while rest is not None and not rest.is_empty:
+            found, rest = await executor.limit(Deferred.fromCoroutine(executor.store._current_calls().count_page(rest)))
+            total += found
+    return total
 
 
 @command("flushdb", -1, Kind.KEYSPACE)

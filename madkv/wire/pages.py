@@ -69,6 +69,11 @@ class PageRange:
             raise ProtocolError("a page does not match its request")
         return pairs, following
 
+    def take_count(self, answer: Box) -> tuple[int, "PageRange | None"]:
+        """Like `take`, with the number of pairs. A server may ignore `count_only`, and send the pairs."""
+        pairs, following = self.take(answer)
+        return codec.take_answer_integer(answer, b"count") if b"count" in answer else len(pairs), following
+
 
 def take_range(box: Box) -> PageRange:
     """Decode and validate the arguments of Page. Raises InvalidArgument."""

@@ -120,4 +120,4 @@ async def test_keys_are_listed_and_counted_without_their_values(face: str) -> No
             cluster.cut(*THREE)
             async with ClientOf(face, managers=cluster.managers_text) as store:
                 await run_program(store, program)
-    assert values == [b""] * 16
+    assert values == [b""] * 8  # those of `keys`; a count transfers no pairs

@@ -113,6 +113,14 @@ def test_a_key_that_looks_like_the_stored_form_of_a_long_one_is_another_key(call
     assert sorted(call("keys", "*")) == sorted([LONG, twin])
 
 
+def test_dbsize_counts_the_keys_on_both_sides_of_the_gateways_own(call, store: BlockingClient):
+    store.put_many(dict.fromkeys([b"web", b"web0", b"web/" + RESERVED, (b"web/" + RESERVED).ljust(511, b"\xff")], b""))
+    keys = [b"", RESERVED[:-1], RESERVED[:-1] + b";", b"\xff" * 507]
+    for key in keys:
+        assert call("set", key, 1) == "OK"
+    assert call("dbsize") == len(keys)
+
+
 def test_the_gateways_own_keys_are_hidden_and_refused(call, store: BlockingClient):
     store.put(b"web/" + RESERVED + b"own", b"1")
     assert call("keys", "*") == call("scan", 0)[1] == call("eval", "return redis.call('keys', '*')", 0) == []

@@ -97,6 +97,14 @@ class LockWaitsTest(SynchronousTestCase):
         for page in pages:
             self.assertIn((b"b", b"2"), codec.decode_pairs(codec.take_answer_blob(page, b"pairs")))
 
+    def test_a_count_waits_only_for_a_transaction_in_its_range(self) -> None:
+        count_only = field(b"count_only", b"True")
+        self.assertEqual(self.client.call(codec.PAGE, field(b"start", b"c") + count_only)[b"count"], b"1")
+        self.client.send(codec.PAGE, field(b"start", b"b") + count_only)
+        self.assertEqual(self.client.answers(), [])
+        self.settle((RESOLVE_COMMIT, PREPARED))
+        self.assertEqual([answer[b"count"] for answer in self.client.answers()], [b"2"])
+
     def test_successive_transactions_do_not_starve_a_scan(self) -> None:
         """Another transaction is always prepared before the previous one is resolved."""
         self.other.send(codec.SCAN, field(b"start", b"a") + field(b"end", b"z"))

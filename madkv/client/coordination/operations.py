@@ -131,8 +131,8 @@ async def count(
     """Implement `count` of the asyncio and Twisted clients. Their timeout applies to each page."""
     rest, total = Pages(start, end, prefix, None, False, keys_only=True).left, 0
     while rest is not None:
-        page, rest = await calls.limited(calls.page(rest))
-        total += len(page)
+        found, rest = await calls.limited(calls.count_page(rest))
+        total += found
     return total
 
 

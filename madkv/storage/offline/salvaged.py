@@ -16,7 +16,7 @@ from madkv.raft.messages import Entry
 from madkv.storage.journal import JOURNAL_PREFIX, Journal, decode_journal, leading_rows
 from madkv.storage.log_repair import stored_entries
 from madkv.storage.meta_table import META_KEY
-from madkv.storage.overlay import Changed, Lookup, Walk
+from madkv.storage.overlay import Changed, IsLate, Lookup, Walk
 from madkv.storage.pieces import Pieces
 from madkv.storage.records import PIECE_TABLES, Damaged, Meta, decode_meta, unseal
 from madkv.storage.snapshot import PAIRS, SESSIONS
@@ -213,6 +213,9 @@ class SalvagedStore:
 
     def run(self, start: bytes, before: bytes | None, count: int) -> None:
         """Decline, so that the caller uses `walk`, which counts the gaps that it meets."""
+
+    def count_keys(self, start: bytes, before: bytes | None, keys_max: int, is_late: IsLate) -> None:
+        """Decline, like `run`."""
 
     def _meets_gap(self, start: bytes, before: bytes) -> bool:
         is_met = any(gap.after + b"\0" < before and start < gap.before for gap in self.gaps[PAIRS])
