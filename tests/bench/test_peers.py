@@ -253,3 +253,15 @@ def test_settings_and_pings_are_acknowledged() -> None:
     assert sent == http2.frame(http2.SETTINGS, http2.ACK, 0) + http2.frame(http2.PING, http2.ACK, 0, b"12345678")
     _, sent = connection.call("/a/B", bytes(60_000))
     assert [len(payload) for _, _, payload in data_frames(sent)] == [60_005], "one frame, as the peer now allows"
+
+
+def test_a_streaming_call_stays_open_and_yields_only_whole_responses() -> None:
+    connection = http2.Connection("etcd")
+    stream, _ = connection.open_stream("/watch")
+    for _ in range(2):
+        assert connection.send(stream, b"ask") == http2.frame(http2.DATA, 0, stream, b"\0\0\0\0\3ask")
+    responses = []
+    for byte in b"\0\0\0\0\3one" + b"\0\0\0\0\0" + b"\0\0\0\0\3tw":
+        connection.receive(http2.frame(http2.DATA, 0, stream, bytes([byte])))
+        responses += connection.take_responses(stream)
+    assert responses == [b"one", b""]

@@ -1,7 +1,7 @@
-"""The key-value messages of etcd's v3 API, built from its published field numbers.
+"""The messages of etcd's v3 API, built from its published field numbers.
 
-Field numbers come from etcd's `rpc.proto` and `kv.proto`; unused fields are omitted, as protocol buffers allow. The
-classes are built at import time, so no generated code has to match the installed protobuf version.
+Field numbers come from etcd's `rpc.proto`, `kv.proto` and `v3lock.proto`; unused fields are omitted, as protocol
+buffers allow. The classes are built at import time, so no generated code has to match the installed protobuf version.
 """
 
 from typing import Any
@@ -12,10 +12,21 @@ _PACKAGE = "madkv_etcd"
 _KINDS = {"int64": 3, "uint64": 4, "bool": 8, "string": 9, "message": 11, "bytes": 12}
 _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "Header": {"member_id": (2, "uint64"), "revision": (3, "int64")},
-    "KeyValue": {"key": (1, "bytes"), "value": (5, "bytes")},
-    "RangeRequest": {"key": (1, "bytes"), "range_end": (2, "bytes"), "limit": (3, "int64")},
-    "RangeResponse": {"header": (1, "Header"), "kvs": (2, "repeated KeyValue"), "more": (3, "bool")},
-    "PutRequest": {"key": (1, "bytes"), "value": (2, "bytes"), "prev_kv": (4, "bool")},
+    "KeyValue": {"key": (1, "bytes"), "mod_revision": (3, "int64"), "value": (5, "bytes")},
+    "RangeRequest": {
+        "key": (1, "bytes"),
+        "range_end": (2, "bytes"),
+        "limit": (3, "int64"),
+        "keys_only": (8, "bool"),
+        "count_only": (9, "bool"),
+    },
+    "RangeResponse": {
+        "header": (1, "Header"),
+        "kvs": (2, "repeated KeyValue"),
+        "more": (3, "bool"),
+        "count": (4, "int64"),
+    },
+    "PutRequest": {"key": (1, "bytes"), "value": (2, "bytes"), "lease": (3, "int64"), "prev_kv": (4, "bool")},
     "PutResponse": {"header": (1, "Header"), "prev_kv": (2, "KeyValue")},
     "DeleteRangeRequest": {"key": (1, "bytes"), "range_end": (2, "bytes")},
     "DeleteRangeResponse": {"header": (1, "Header"), "deleted": (2, "int64")},
@@ -28,8 +39,31 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
         "applied": (7, "uint64"),
         "is_learner": (10, "bool"),
     },
-    "RequestOp": {"put": (2, "PutRequest")},
-    "TxnRequest": {"success": (2, "repeated RequestOp")},
+    "Compare": {
+        "result": (1, "int64"),
+        "target": (2, "int64"),
+        "key": (3, "bytes"),
+        "mod_revision": (6, "int64"),
+        "value": (7, "bytes"),
+        "range_end": (64, "bytes"),
+    },
+    "RequestOp": {"range": (1, "RangeRequest"), "put": (2, "PutRequest")},
+    "ResponseOp": {"range": (1, "RangeResponse")},
+    "TxnRequest": {"compare": (1, "repeated Compare"), "success": (2, "repeated RequestOp")},
+    "TxnResponse": {"succeeded": (2, "bool"), "responses": (3, "repeated ResponseOp")},
+    "LeaseGrantRequest": {"ttl": (1, "int64")},
+    "LeaseGrantResponse": {"id": (2, "int64")},
+    "LeaseRevokeRequest": {"id": (1, "int64")},
+    "LockRequest": {"name": (1, "bytes"), "lease": (2, "int64")},
+    "WatchCreateRequest": {
+        "key": (1, "bytes"),
+        "range_end": (2, "bytes"),
+        "start_revision": (3, "int64"),
+        "watch_id": (7, "int64"),
+    },
+    "WatchRequest": {"create": (1, "WatchCreateRequest")},
+    "Event": {"kv": (2, "KeyValue")},
+    "WatchResponse": {"watch_id": (2, "int64"), "created": (3, "bool"), "events": (11, "repeated Event")},
     "MemberAddRequest": {"peer_urls": (1, "repeated string"), "is_learner": (2, "bool")},
     "Ignored": {},
 }
@@ -61,7 +95,15 @@ DeleteRangeRequest = MESSAGES["DeleteRangeRequest"]
 DeleteRangeResponse = MESSAGES["DeleteRangeResponse"]
 StatusRequest = MESSAGES["StatusRequest"]
 StatusResponse = MESSAGES["StatusResponse"]
+Compare = MESSAGES["Compare"]
 TxnRequest = MESSAGES["TxnRequest"]
+TxnResponse = MESSAGES["TxnResponse"]
+LeaseGrantRequest = MESSAGES["LeaseGrantRequest"]
+LeaseGrantResponse = MESSAGES["LeaseGrantResponse"]
+LeaseRevokeRequest = MESSAGES["LeaseRevokeRequest"]
+LockRequest = MESSAGES["LockRequest"]
+WatchRequest = MESSAGES["WatchRequest"]
+WatchResponse = MESSAGES["WatchResponse"]
 MemberAddRequest = MESSAGES["MemberAddRequest"]
 Ignored = MESSAGES["Ignored"]
 
@@ -71,6 +113,14 @@ DELETE = "/etcdserverpb.KV/DeleteRange"
 TXN = "/etcdserverpb.KV/Txn"
 MEMBER_ADD = "/etcdserverpb.Cluster/MemberAdd"
 STATUS = "/etcdserverpb.Maintenance/Status"
+LEASE_GRANT = "/etcdserverpb.Lease/LeaseGrant"
+LEASE_REVOKE = "/etcdserverpb.Lease/LeaseRevoke"
+WATCH = "/etcdserverpb.Watch/Watch"
+LOCK = "/v3lockpb.Lock/Lock"
+
+# Values of a Compare's `result` and `target`. The default result is "equal".
+LESS = 2
+MOD_REVISION, VALUE = 2, 3
 
 
 def range_end(end: bytes) -> bytes:

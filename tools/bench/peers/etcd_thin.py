@@ -16,6 +16,14 @@ from tools.bench.peers.http2 import Connection, RpcError
 from tools.bench.peers.serving import serve
 
 
+def tls_context(directory: str) -> ssl.SSLContext:
+    """Return a client's context, with the certificates in a directory."""
+    context = ssl.create_default_context(cafile=f"{directory}/ca.pem")
+    context.load_cert_chain(f"{directory}/client.pem", f"{directory}/client.key")
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
 class Caller:
     """A blocking gRPC connection with one call in flight at a time."""
 
@@ -25,10 +33,7 @@ class Caller:
         self._socket = socket.create_connection((host, port), timeout_seconds)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if slash:
-            context = ssl.create_default_context(cafile=f"/{directory}/ca.pem")
-            context.load_cert_chain(f"/{directory}/client.pem", f"/{directory}/client.key")
-            context.set_alpn_protocols(["h2"])
-            self._socket = context.wrap_socket(self._socket, server_hostname=host)
+            self._socket = tls_context(f"/{directory}").wrap_socket(self._socket, server_hostname=host)
         self._connection = Connection(address)
         self._socket.sendall(self._connection.greeting())
 

@@ -1,4 +1,4 @@
-"""Minimal unary gRPC over HTTP/2, for measuring etcd's servers without the cost of grpcio.
+"""Minimal gRPC over HTTP/2, for measuring etcd's servers without the cost of grpcio.
 
 `Connection` does no I/O: `call` returns bytes to send, and `receive` consumes bytes and returns the completed calls.
 The peer's dynamic header table is disabled (RFC 7541, SETTINGS_HEADER_TABLE_SIZE = 0), so header blocks are
@@ -48,6 +48,8 @@ class Connection:
         self._frame_bytes = FRAME_BYTES_DEFAULT
         self._unsent: deque[tuple[int, memoryview]] = deque()
         self._messages: dict[int, list[bytes]] = {}
+        self._streaming: set[int] = set()
+        """The streaming calls, which stay open after a request."""
         self._received = b""
         self._consumed = 0
 
@@ -77,6 +79,31 @@ class Connection:
         self._stream_windows[stream] = self._initial_stream_window
         self._unsent.append((stream, memoryview(body)))
         return stream, opening + self._send_what_fits()
+
+    def open_stream(self, path: str) -> tuple[int, bytes]:
+        """Start a call that streams in both directions. Return its stream id and the bytes to send now."""
+        stream = self._next_stream
+        self._next_stream += 2
+        self._messages[stream] = []
+        self._streaming.add(stream)
+        self._stream_windows[stream] = self._initial_stream_window
+        return stream, frame(HEADERS, END_HEADERS, stream, self._head(path))
+
+    def send(self, stream: int, message: bytes) -> bytes:
+        """Add a request to a streaming call. Return the bytes to send now."""
+        self._unsent.append((stream, memoryview(struct.pack("!BI", 0, len(message)) + message)))
+        return self._send_what_fits()
+
+    def take_responses(self, stream: int) -> list[bytes]:
+        """Remove and return the complete responses that a streaming call has received."""
+        data = b"".join(self._messages[stream])
+        responses = []
+        at = 0
+        while (end := at + PREFIX_BYTES + int.from_bytes(data[at + 1 : at + PREFIX_BYTES])) <= len(data):
+            responses.append(data[at + PREFIX_BYTES : end])
+            at = end
+        self._messages[stream] = [data[at:]]
+        return responses
 
     def receive(self, data: bytes) -> tuple[list[tuple[int, bytes]], bytes]:
         """Consume received bytes. Return the completed calls with their responses, and bytes to send. Raises
@@ -175,7 +202,10 @@ class Connection:
                 break
             self._window -= size
             self._stream_windows[stream] -= size
-            if size == len(body):
+            if size == len(body) and stream in self._streaming:
+                self._unsent.popleft()
+                sent.append(frame(DATA, 0, stream, body))
+            elif size == len(body):
                 self._unsent.popleft()
                 del self._stream_windows[stream]
                 sent.append(frame(DATA, END_STREAM, stream, body))

@@ -103,13 +103,14 @@ def _wait_for_leader(addresses: Sequence[str], leads: Callable[[str], bool], mem
 
 
 @contextmanager
-def etcd(root: Path, tls: bool = False) -> Iterator[Deployment]:
-    """Run three members, with line clients connected to the leader."""
+def etcd(root: Path, tls: bool = False, options: Sequence[str] = ()) -> Iterator[Deployment]:
+    """Run three members with these further options, and with line clients connected to the leader."""
     # Imported lazily: its dependencies may not be installed.
     from tools.bench.peers import etcd_thin
 
     bound = [f"{HOST}:{port}" for port in free_ports(6)]
     members = EtcdMembers(root, bound[:3], bound[3:], founders=3, tls=tls)
+    members.options = options
     addresses = [f"{address}{members.certificates if tls else ''}" for address in bound[:3]]
 
     def pids() -> list[int]:
