@@ -10,7 +10,6 @@ wakes all watches.
 """
 
 from bisect import bisect_right
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from math import inf
@@ -18,10 +17,11 @@ from typing import Protocol, TypeVar
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from madkv.errors import Busy
-from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES, WATCHES_MAX
+from madkv.errors import TooManyWatches
+from madkv.limits import CHANGES_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES, WATCHES_MAX, WATCHES_PER_CONNECTION_MAX
 from madkv.model.ranges import Ownership
 from madkv.model.status import Status
+from madkv.replica.reads import RoundRobin
 from madkv.replica.replica import Replica
 from madkv.rpc.protocol import SLICE_SECONDS
 from madkv.server.txn.footprints import NO_END
@@ -87,6 +87,7 @@ class Waits:
         self._ends: list[bytes] = [b""]
         self._blocks: list[dict[Range, dict[Waiting, None]]] = [{}]
         self.by_owner: dict[object, dict[Waiting, None]] = {}
+        self.by_tag: dict[tuple[object, bytes], Waiting] = {}
         self.count = 0
 
     def add(self, waiting: Waiting) -> None:
@@ -101,6 +102,7 @@ class Waits:
             self._blocks.insert(at + 1, {each: block.pop(each) for each in later})
             self._ends[at : at + 1] = _end_of(block), _end_of(later)
         self.by_owner.setdefault(waiting.owner, {})[waiting] = None
+        self.by_tag[waiting.owner, waiting.tag] = waiting
         self.count += 1
 
     def remove(self, waiting: Waiting) -> None:
@@ -108,6 +110,7 @@ class Waits:
         if waiting.timer.active():
             waiting.timer.cancel()
         self.count -= 1
+        self.by_tag.pop((waiting.owner, waiting.tag), None)  # a faulty client may use a tag twice
         _discard(self.by_owner, waiting.owner, waiting)
         at = bisect_right(self._firsts, waiting.range) - 1
         _discard(self._blocks[at], waiting.range, waiting)
@@ -167,7 +170,7 @@ class Watches:
         self._used_at = -inf
         self._waits = Waits()
         self._started = 0
-        self._ready: deque[Waiting] = deque()  # to be answered in upcoming reactor iterations
+        self._ready: RoundRobin[Waiting] = RoundRobin()  # to be answered in upcoming reactor iterations
         self._is_due = False  # whether `_answer_ready` is scheduled
         self._fsm.history.added.append(self._on_change)
 
@@ -191,14 +194,17 @@ class Watches:
         """Call `ready` when the watch should be answered: immediately, after a change, or on a timeout.
 
         `ready` receives True if nothing has changed. The position in `request` advances past changes outside the range.
-        Raises Busy if too many watches are waiting.
+        Raises TooManyWatches.
         """
         if not request.seconds or not self._is_up_to_date(request):
             ready(False)
             return
         waits = self._waits
-        if waits.count >= WATCHES_MAX or len(waits.by_owner.get(owner, ())) >= CALLS_PER_CONNECTION_MAX:
-            raise Busy("too many watches are waiting for a change")
+        if len(waits.by_owner.get(owner, ())) >= WATCHES_PER_CONNECTION_MAX:
+            raise TooManyWatches(f"this client has {WATCHES_PER_CONNECTION_MAX:,} waiting watches, which is the limit")
+        if waits.count >= WATCHES_MAX:
+            raise TooManyWatches(f"this partition has {WATCHES_MAX:,} waiting watches, which is the limit")
+        request.keys = None  # only a watch that does not wait uses them, and they may take a megabyte
         self._started += 1
         seconds = request.seconds * (1 - self._started % JITTER_STEPS / JITTER_STEPS / 4)
         timer = self._clock.callLater(seconds, lambda: self._timed_out(waiting))
@@ -207,10 +213,8 @@ class Watches:
 
     def cancel(self, owner: object, tag: bytes) -> None:
         """Answer a watch now, as on a timeout, if it is still waiting."""
-        for waiting in self._waits.by_owner.get(owner, ()):
-            if waiting.tag == tag:
-                self._timed_out(waiting)
-                return
+        if (waiting := self._waits.by_tag.get((owner, tag))) is not None:
+            self._timed_out(waiting)
 
     def _is_up_to_date(self, request: WatchRange) -> bool:
         """Return whether this replica is the leader and knows of no change since the request's position. If so, advance
@@ -248,7 +252,7 @@ class Watches:
 
     def _wake(self, waiting: Waiting) -> None:
         self._waits.remove(waiting)
-        self._ready.append(waiting)
+        self._ready.add(waiting.owner, waiting)
         self._answer_soon()
 
     def _answer_soon(self) -> None:
@@ -258,12 +262,12 @@ class Watches:
 
     def _answer_ready(self) -> None:
         """Answer ready watches for one time slice. Thousands may be waiting on one key, and answering them all at once
-        would stall other requests.
+        would stall other requests. Connections are served round-robin.
         """
         self._is_due = False
         deadline = self._clock.seconds() + SLICE_SECONDS
         while self._ready and self._clock.seconds() < deadline:
-            self._ready.popleft().ready(False)
+            self._ready.take().ready(False)
         self._answer_soon()
 
     def wake_all(self) -> None:

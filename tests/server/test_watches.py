@@ -236,12 +236,34 @@ class WatchTest(SynchronousTestCase):
             self.assertEqual(refusal[b"_error_code"], b"INVALID_ARGUMENT")
             self.assertIn(words, refusal[b"_error_description"].decode())
 
+    def test_a_connection_has_room_for_more_watches_than_other_requests(self) -> None:
+        """One write wakes them all, and delays another client's watch by only one response."""
+        position, other, answered = self.begin(), Client(self.factory), []
+        for _ in range(2 * CALLS_PER_CONNECTION_MAX):
+            self.send(position, b"a")
+        other.send(codec.WATCH, WatchRange(b"b", None, position, 5).request())
+        self.assertEqual(self.client.answers(), [])
+        answer_of = self.factory.watches.answer
+
+        def answer(request: WatchRange, *arguments: Any) -> bytes:
+            answered.append(request.start)
+            return answer_of(request, *arguments)
+
+        self.patch(self.factory.watches, "answer", answer)
+        self.put(b"b")
+        self.clock.advance(0)
+        self.assertEqual(sum(b"changes" in box for box in self.client.answers()), 2 * CALLS_PER_CONNECTION_MAX)
+        self.assertLess(answered.index(b"b"), 2)
+
     def test_waiting_watches_are_limited_per_connection(self) -> None:
+        """The error has the code of Busy, so that older clients retry as before."""
+        self.patch(watches, "WATCHES_PER_CONNECTION_MAX", 3)
         position = self.begin()
-        for _ in range(CALLS_PER_CONNECTION_MAX):
+        for _ in range(3):
             self.send(position)
         self.assertEqual(self.client.answers(), [])
-        self.assertEqual(self.watch(position)[b"_error_code"], b"BUSY")
+        refusal = self.watch(position)
+        self.assertEqual((refusal[b"_error_code"], refusal[b"too_many_watches"]), (b"BUSY", b"True"))
         other = Client(self.factory)
         other.send(codec.WATCH, WatchRange(b"", None, position, 5).request())
         self.assertEqual((other.answers(), self.factory.in_flight.count), ([], 0))
@@ -273,7 +295,7 @@ def test_watches_are_found_by_key(ranges: list[tuple[bytes, bytes | None]], chan
             waits.remove(indexed.pop())
     for waiting in indexed:
         waits.remove(waiting)
-    assert (waits.count, waits.all(), waits.by_owner) == (0, [], {})
+    assert (waits.count, waits.all(), waits.by_owner, waits.by_tag) == (0, [], {}, {})
     assert not any(map(waits.of, changed))
 
 

@@ -123,6 +123,8 @@ class LiveCopy:
 class _Follower(Watch[list[Change]]):
     """The watch behind a live copy. Once the copy has been garbage-collected, it stops at the next response."""
 
+    _retries_at_limit = True  # an error would stop the copy for good
+
     def __init__(self, copy: LiveCopy, calls: CallsInFlight, watched: WatchedRange[list[Change]]) -> None:
         super().__init__(lambda: calls.for_live_copies, watched)
         self._copy = ref(copy)
