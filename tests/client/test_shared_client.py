@@ -262,7 +262,7 @@ def test_closing_stops_the_reader_of_a_watch(store: BlockingClient, pool: Thread
         reading = pool.submit(follow)
         assert started.wait(30)
         wait_until(
-            lambda: not is_waiting or any(each.taken for each in store._process_state._watches.values()),
+            lambda: not is_waiting or store._in_background()._waiting,
             seconds=30,
             poll_seconds=0.001,
         )
@@ -289,9 +289,7 @@ def test_closing_aborts_a_call_over_tls_without_a_notice(tmp_path: Path, pool: T
         watch = client.watch()
         assert next(watch).is_start
         waiting = pool.submit(next, watch)
-        wait_until(
-            lambda: any(each.taken for each in client._process_state._watches.values()), seconds=30, poll_seconds=0.001
-        )
+        wait_until(lambda: client._in_background()._waiting, seconds=30, poll_seconds=0.001)
         watch.close()
         with pytest.raises(Abandoned):
             waiting.result(30)

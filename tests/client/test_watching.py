@@ -16,10 +16,10 @@ from twisted.internet.task import deferLater
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
+from madkv.client.blocking.background import Background
 from madkv.client.coordination import watches
 from madkv.client.coordination.watches import Change
 from madkv.client.core import retry
-from madkv.client.io import connection
 from madkv.errors import Abandoned, InUse, InvalidArgument, Rejected, TimedOut
 from madkv.wire import codec
 from tests.client.any_client import KEYS, Watcher
@@ -309,12 +309,13 @@ def test_a_watch_continues_in_the_next_event_loop(server: ServerProcess) -> None
 
 
 def test_an_interrupted_watch_continues(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    soon = Background.soon
     with BlockingClient(server.address) as client:
         watch = client.watch(prefix=b"interrupted.")
         assert next(watch).is_start
         client.put(b"interrupted.a", b"1")
         with monkeypatch.context() as patched:
-            patched.setattr(connection.Connection, "on_events", interrupt)
+            patched.setattr(Background, "soon", lambda *arguments: (soon(*arguments), interrupt()))
             with pytest.raises(KeyboardInterrupt):
                 next(watch)
         assert next(watch) == (b"interrupted.a", b"1")

@@ -1,4 +1,4 @@
-"""The blocking client's background thread. It renews locks and leases, and follows live copies."""
+"""The blocking client's background thread. It renews locks and leases, and follows watches and live copies."""
 
 import _thread
 import atexit
@@ -25,7 +25,7 @@ from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, W
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.interrupts import is_caller, is_from_signal_handler
 from madkv.client.io.process_exit import at_child_exit, other_threads
-from madkv.client.io.system import READABLE, raise_if_out_of_files
+from madkv.client.io.system import READABLE, READER_GONE, raise_if_out_of_files
 from madkv.errors import Abandoned, InUse, TimedOut, WriteTimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
@@ -106,6 +106,10 @@ class Background:
         self.calls, self._loop = self._path.calls, self._path.loop
         self.users: WeakKeyDictionary[User, int] = WeakKeyDictionary()
         """The open locks, leases and live copies, with their serial numbers. Accessed only by the background thread."""
+        self.watches: WeakKeyDictionary[object, None] = WeakKeyDictionary()
+        """The open watches. The end of an inner `with client:` block leaves the thread running for them."""
+        self.has_lost_reader = False
+        """Whether the reader of the client's `abandon_fd` has gone away."""
         self.is_closed = False
         """Whether the thread has stopped accepting new users."""
         self.successor: dict[None, Background] = {}
@@ -154,7 +158,7 @@ class Background:
         self._waiting[finished] = True
         try:
             self.soon(partial(self._loop.start, work, on_done))
-            while not (outcome or self._is_gone()):
+            while not (outcome or self.is_gone()):
                 left = ABANDON_POLL_SECONDS if deadline is None else deadline - time.monotonic()
                 if left <= 0:
                     raise TimedOut("no answer in time")
@@ -167,7 +171,7 @@ class Background:
         if not outcome:
             if not getattr(work, "cr_suspended", True):
                 work.close()  # it never started
-            raise Abandoned(CLOSED)
+            raise Abandoned(READER_GONE if self.has_lost_reader else CLOSED)
         result, error = outcome.popleft()
         if error is None:
             return result
@@ -220,8 +224,9 @@ class Background:
         except (TimedOut, Abandoned):
             pass  # the thread keeps trying, or has stopped
 
-    def _is_gone(self) -> bool:
-        return self._is_stopped or self.calls.is_forked() or sys.is_finalizing()
+    def is_gone(self) -> bool:
+        """Return whether the thread will complete no more work."""
+        return self._is_stopped or self.has_lost_reader or self.calls.is_forked() or sys.is_finalizing()
 
     def _wake(self, finished: "threading.Lock") -> None:
         if self._waiting.pop(finished, False):
@@ -229,7 +234,7 @@ class Background:
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine on the background thread without waiting for it."""
-        if self._is_gone():
+        if self.is_gone():
             work.close()
         else:
             self.soon(partial(self._loop.start, work, ignore_result))
@@ -279,7 +284,7 @@ class Background:
             ),
             # Another thread may be waiting for a release, or may have left one to be retried in the background.
             # Stopping would abort that release, so the end of an inner block leaves the thread running then.
-            may_stop=since is None or not (self._waiting or self.calls.revocations.count),
+            may_stop=since is None or not (self._waiting or self.watches or self.calls.revocations.count),
         )
 
     def _can_join(self) -> bool:
@@ -324,8 +329,10 @@ class Background:
             while not self._stop.is_done and not self.calls.is_forked():  # a greenlet survives a fork
                 try:
                     self._loop.wait(self._stop)
-                except Exception:  # the thread that waits for the coroutine also receives this error
-                    pass
+                except Exception as error:  # the thread that waits for the coroutine also receives this error
+                    self.has_lost_reader |= isinstance(error, Abandoned) and error.args == (READER_GONE,)
+                    if self.has_lost_reader and not self.calls.at_close:  # timers must still report lost locks
+                        break
                 except (KeyboardInterrupt, SystemExit) as error:  # gevent runs signal handlers in any greenlet
                     _thread.start_new_thread(_raise, (error,))  # gevent forwards it to the main greenlet
         finally:

@@ -15,10 +15,9 @@ from itertools import count
 from types import FrameType
 from typing import Any, TypeVar
 
-from madkv.client.core.link import CLOSED
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.interrupts import is_caller, is_from_signal_handler, is_running
-from madkv.errors import Abandoned, InUse, MadKVError
+from madkv.errors import InUse, MadKVError
 from madkv.limits import POOL_IDLE_MIN, POOL_IDLE_SECONDS
 
 POLL_SECONDS = 0.01
@@ -126,28 +125,6 @@ class Pool:
         for user in list(self.taken):
             self._reclaim(user)
         _close_paths(self.idle)
-
-
-class WatchPool(Pool):
-    """The connections of one watch. They are not shared, because a long poll can outlast the call that started it."""
-
-    def __init__(self, new_path: Callable[[], FastPath]) -> None:
-        super().__init__(new_path)
-        self.reader: int | None = None
-        """The thread that last read from the watch."""
-        self.stopped_reader: int | None = None
-        """The thread whose next read raises Abandoned, because another thread or a signal handler closed the client."""
-        self.times_closed = 0
-
-    def close(self, grace_seconds: float) -> None:
-        """Close all FastPaths, like any pool."""
-        self.times_closed += 1
-        super().close(grace_seconds)
-
-    def check_not_stopped(self) -> None:
-        """Raise Abandoned if the current thread is the `stopped_reader`."""
-        if self.stopped_reader is not None and self.stopped_reader == _thread.get_ident():
-            raise Abandoned(CLOSED)
 
 
 def _trim(idle: deque[FastPath], returned: FastPath) -> None:

@@ -1,6 +1,6 @@
 """The per-process state shared by all threads that use one blocking client.
 
-It owns the routing table, the connection pools, and the background thread with its locks, leases and live copies. Like
+It owns the routing table, the connection pool, and the background thread with its locks, leases and watches. Like
 the pool, it uses no mutex. If two threads create the same object, each tries to publish its own with `dict.setdefault`,
 and the loser of the race discards it.
 
@@ -20,7 +20,8 @@ from weakref import proxy, ref
 
 from madkv.client.blocking.background import Background, BackgroundWrites
 from madkv.client.blocking.inherited import close_inherited
-from madkv.client.blocking.pool import Pool, WatchPool, next_serial
+from madkv.client.blocking.pool import Pool, next_serial
+from madkv.client.blocking.watches import Readers
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import KnownAddresses, RoutingTable
 from madkv.client.io.event_loop import Loop
@@ -43,11 +44,10 @@ class ProcessState:
         self._notice = notice
         self._routing_table = RoutingTable(addresses)
         self._abandoned_sessions: dict[tuple[int, int], bytes | None] = {}  # see `Groups.abandoned_sessions`
-        # The pools get only a weak reference, because a cycle would keep an unreferenced client's sockets open.
-        self._new_path = partial(ProcessState._open_path, proxy(self))
-        self.pool = Pool(self._new_path)
+        # The pool gets only a weak reference, because a cycle would keep an unreferenced client's sockets open.
+        self.pool = Pool(partial(ProcessState._open_path, proxy(self)))
         self.lease_puts = BackgroundWrites()
-        self._watches: dict[ref[object], WatchPool] = {}
+        self._watches: dict[ref[object], Readers] = {}
         # The first background thread, if any, under the key None, so that `setdefault` can publish it atomically. If
         # that thread is closed, `Background.successor` leads to the current one.
         self._backgrounds: dict[None, Background] = {}
@@ -93,10 +93,9 @@ class ProcessState:
         """The newest map that a manager has sent."""
         return self._routing_table.map
 
-    def watch_pool(self, watch: object) -> WatchPool:
-        """Return the pool of a watch. It is dropped when `watch` is garbage-collected."""
-        pool = self._watches.get(ref(watch))
-        return pool or self._watches.setdefault(ref(watch, self._watches.pop), WatchPool(self._new_path))
+    def readers_of(self, watch: object) -> Readers:
+        """Return the Readers of a watch. They are dropped when `watch` is garbage-collected."""
+        return self._watches.get(ref(watch)) or self._watches.setdefault(ref(watch, self._watches.pop), Readers())
 
     # --- The background thread ----------------------------------------------------------------------------------------
 
@@ -162,10 +161,10 @@ class ProcessState:
         self.pool.check_not_interrupted()
         self._routing_table = RoutingTable(self._routing_table.addresses)
         if since is None:
-            for pool in self._watches.copy().values():
-                if pool.reader != _thread.get_ident() or is_in_signal_handler():
-                    pool.stopped_reader = pool.reader
-                pool.close(0.0)
+            for readers in self._watches.copy().values():
+                if readers.last != _thread.get_ident() or is_in_signal_handler():
+                    readers.stopped = readers.last
+                readers.close()
         if (background := self._background_slot().get(None)) is not None:
             background.close_since(since)
         if since is None:

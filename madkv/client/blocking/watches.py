@@ -2,88 +2,142 @@
 
 import _thread
 import math
-import threading
+import sys
 import time
 import weakref
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from datetime import timedelta
-from functools import partial
-from typing import Any, Generic, Self, TypeVar, cast, overload
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 
 from madkv.client.blocking.background import Background
-from madkv.client.blocking.green import Opener, start_daemon
-from madkv.client.blocking.pool import WatchPool
+from madkv.client.blocking.green import Opener
 from madkv.client.coordination.live_copy import LiveCopy, Pairs
 from madkv.client.coordination.watches import Change, Item, Watch, WatchedRange
-from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.link import CLOSED
-from madkv.client.io.event_loop import ABANDON_POLL_SECONDS
-from madkv.client.io.fast_path import FastPath
-from madkv.errors import Abandoned, InUse
+from madkv.client.io.event_loop import Waiter
+from madkv.client.io.interrupts import is_from_signal_handler, is_running
+from madkv.errors import Abandoned, InUse, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 from madkv.model.arguments import as_seconds, check_seconds
+
+if TYPE_CHECKING:
+    from madkv.client.core.driver import TaskHandle
 
 T = TypeVar("T")
 
 POLL_SECONDS_MIN = 0.001
-"""The shortest wait for a change. Without it, a loop of polls would keep the GIL from the waiting thread."""
+"""The shortest wait for a change. Without it, a loop of polls would keep the GIL from the background thread."""
 
 
-class _WaitingThread:
-    """Waits for a watch's next change, also between two calls of `poll`.
+class _Fetcher(Watch[Item]):
+    """Waits on the background thread for a watch's next change, also between two calls of `poll`.
 
     If the wait were suspended instead, its deadlines would pass meanwhile, and a pause would look like an outage.
     """
 
-    def __init__(self, pool: WatchPool, wait: Callable[[], None]) -> None:
-        self.pool = pool
-        self.error: Exception | None = None
-        self._is_finished, self._running = False, threading.Lock()
-        self._running.acquire()
-        start_daemon(partial(self._run, wait), "madkv watch")
+    def __init__(self, watched: WatchedRange[Item]) -> None:
+        own = weakref.proxy(self)
+        super().__init__(lambda: own.background.calls, watched)
+        self.background: Background | None = None
+        self._task: TaskHandle | None = None
+        self._failure: BaseException | None = None  # kept until a reader has received it
+        self._wakeup = Waiter()
 
-    def _run(self, wait: Callable[[], None]) -> None:
-        try:
-            with suppress(Abandoned):  # A reader that was waiting learns that from the pool. A later one reconnects.
-                wait()
-        except Exception as error:
-            self.error = error
-        finally:
-            self._is_finished = True
-            self._running.release()
+    def move_to(self, background: Background) -> None:
+        """Continue on this thread. The previous one must be gone."""
+        self._task = self._failure = None
+        self._wakeup = Waiter()
+        self.background = background
 
-    def join(self, seconds: float) -> bool:
-        """Wait for at most this long, perhaps less. Return whether the thread has finished."""
-        seconds = max(POLL_SECONDS_MIN, min(seconds, ABANDON_POLL_SECONDS))
-        return self._is_finished or self._running.acquire(timeout=seconds)
+    async def fetch(self, background: Background, is_wanted: Callable[[], bool]) -> None:
+        """Wait until an item may be buffered. A wait that an earlier reader has left is continued, not repeated."""
+        self._wake()
+        if not is_wanted() or self._watched.changes:
+            return
+        if self._failure is None:
+            self._wakeup = Waiter()
+            # If the thread is closed, the reader resumes once it has stopped.
+            if (self._reader is None or self._task is None) and not background.is_closed:
+                background.watches[self] = None
+                self._task = background.calls.driver.start(self._ready(), self._on_done)
+            await self._wakeup
+
+    def check(self) -> None:
+        """Raise the error with which the last wait has failed, once."""
+        if self._failure is not None:
+            try:
+                raise self._failure
+            finally:
+                self._failure = None
+
+    def _on_done(self, _: None, error: BaseException | None) -> None:
+        # A reader learns of a `close` from its Readers.
+        self._failure = error if isinstance(error, Exception) and not isinstance(error, Abandoned) else None
+        self._wake()
+
+    def _wake(self) -> None:
+        if self.background is not None:
+            self.background.calls.driver.succeed(self._wakeup, None)
+
+    def stop_soon(self) -> None:
+        """Cancel the wait and its long polls. Any thread may call this."""
+        if (background := self.background) is not None:
+            background.soon(lambda: self._stop(background))
+
+    def _stop(self, background: Background) -> None:
+        background.watches.pop(self, None)
+        if self._task is not None:
+            self._task.cancel()
+        self._cancel_polls()
+        self._on_done(None, None)
 
 
-class _PoolKey:
-    """Identifies the connection pool that a watch shares with the iterators returned by its `together` method."""
+class Readers:
+    """What a watch shares, in one process, with the iterators that its `together` method returns."""
+
+    def __init__(self) -> None:
+        self.last: int | None = None
+        """The thread that last read from the watch."""
+        self.stopped: int | None = None
+        """The thread whose next read raises Abandoned, because another thread or a signal handler closed the client."""
+        self.times_closed = 0
+        self.fetchers: dict[weakref.ref[_Fetcher[Any]], dict[FrameType, None]] = {}
+        """The fetcher of each iterator, and the frames of the calls that wait for it, oldest first."""
+
+    def close(self) -> None:
+        """Cancel all waits."""
+        self.times_closed += 1
+        for each in list(self.fetchers):
+            if (fetcher := each()) is not None:
+                fetcher.stop_soon()
+
+
+class _Key:
+    """Identifies the Readers of a watch."""
 
 
 class BlockingWatch(Generic[Item]):
-    """An iterator over the changes to a range, with its own connections."""
+    """An iterator over the changes to a range. The client's background thread fetches them."""
 
     def __init__(
         self,
         watched: WatchedRange[Item],
-        wait_timeout: float | None,
-        pool_of: Callable[[object], WatchPool],
-        key: _PoolKey | None = None,
+        new_background: Callable[[], Background],
+        readers_of: Callable[[object], Readers],
+        key: _Key | None = None,
     ) -> None:
-        """`pool_of(key)` returns the watch's pool in this process. `wait_timeout` limits waits for servers."""
+        """`new_background()` and `readers_of(key)` return the background thread and the Readers in this process."""
         self._watched = watched
-        self._wait_timeout = wait_timeout
-        self._pool_of = pool_of
-        self._key = key or _PoolKey()
-        # The Watch gets the current CallsInFlight from this list. If it asked `self`, the reference cycle would keep an
-        # unreferenced watch's sockets open.
-        self._calls = calls = list[CallsInFlight]()
-        self._watch = Watch(lambda: calls[0], watched)
-        self._waiting: _WaitingThread | None = None
-        pool_of(self._key)  # the watch counts as open from now on
+        self._new_background = new_background
+        self._readers_of = readers_of
+        self._key = key or _Key()
+        self._fetcher = _Fetcher(watched)
+        readers_of(self._key)  # the watch counts as open from now on
+
+    def __del__(self) -> None:
+        if hasattr(self, "_fetcher"):  # a signal handler may have interrupted `__init__`
+            self._fetcher.stop_soon()
 
     def together(self) -> "BlockingWatch[list[Change]]":
         """Return an iterator over lists of changes that were applied atomically.
@@ -92,7 +146,7 @@ class BlockingWatch(Generic[Item]):
         changes that one partition applied at one moment, such as those of a transaction. If the watch has to restart,
         it yields a list like the first.
         """
-        return BlockingWatch(self._watched.together(), self._wait_timeout, self._pool_of, self._key)
+        return BlockingWatch(self._watched.together(), self._new_background, self._readers_of, self._key)
 
     def __iter__(self) -> Self:
         return self
@@ -108,51 +162,58 @@ class BlockingWatch(Generic[Item]):
     def poll(self, timeout: float | timedelta | None, default: T | None = None) -> Item | T | None:
         """Return the next change, or `default` if none arrives within `timeout` seconds. No change is lost.
 
-        A thread keeps waiting until the next change arrives, or the watch is closed. So the client's `timeout` still
-        applies to an outage, however many calls of this method it spans. With the other clients, cancel the wait
-        instead, for example with `asyncio.timeout`.
+        The background thread keeps waiting until the next change arrives, or the watch is closed. So the client's
+        `timeout` still applies to an outage, however many calls of this method it spans. With the other clients, cancel
+        the wait instead, for example with `asyncio.timeout`.
         """
         deadline = None if timeout is None else time.monotonic() + check_seconds("timeout", timeout, 0, math.inf)
-        pool, changes = self._pool_of(self._key), self._watched.changes
-        pool.reader, times_closed = _thread.get_ident(), pool.times_closed
-        try:
-            while True:
-                pool.check_not_stopped()
-                try:
-                    return changes.popleft()
-                except IndexError:
-                    pass
-                waiting = self._waiting
-                if waiting is None or waiting.pool is not pool:  # a forked child has another pool
-                    wait = partial(pool.call, None, self._wait_for_change, (pool, times_closed), self)
-                    if deadline is None:
-                        wait()
-                        continue
-                    waiting = self._waiting = _WaitingThread(pool, wait)
-                is_finished = waiting.join(math.inf if deadline is None else deadline - time.monotonic())
-                if pool.times_closed != times_closed:
-                    raise Abandoned(CLOSED)
-                if is_finished:
-                    self._waiting = None
-                    if waiting.error is not None:
-                        raise waiting.error
-                elif deadline is not None and time.monotonic() >= deadline and not changes:
-                    return default
-        except Abandoned:
-            pool.stopped_reader = None  # the next read reconnects
-            raise
+        readers, changes, thread = self._readers_of(self._key), self._watched.changes, _thread.get_ident()
+        readers.last = thread
+        times_closed = readers.times_closed
 
-    def _wait_for_change(self, path: FastPath, pool: WatchPool, times_closed: int) -> None:
-        pool.check_not_stopped()  # check again, because only now can `close` find this call in the pool
-        if pool.times_closed != times_closed:
-            raise Abandoned(CLOSED)
-        self._calls[:], watching = [path.calls], path.calls.for_watches
-        watching.wait_timeout, watching.wait_started_at = self._wait_timeout, path.loop.now()
-        path.run(self._watch._ready())
+        def is_wanted() -> bool:
+            return readers.times_closed == times_closed and readers.stopped != thread
+
+        is_overdue = False
+        while is_wanted():
+            try:
+                return changes.popleft()
+            except IndexError:
+                pass
+            if is_overdue:
+                return default
+            self._wait(readers, is_wanted, deadline)
+            is_overdue = deadline is not None and time.monotonic() >= deadline
+        readers.stopped = None  # the next read resumes the watch
+        raise Abandoned(CLOSED)
+
+    def _wait(self, readers: Readers, is_wanted: Callable[[], bool], deadline: float | None) -> None:
+        """Wait until an item is buffered, the watch is closed, or the deadline has passed. It may return earlier."""
+        fetcher = self._fetcher
+        frames = readers.fetchers.setdefault(weakref.ref(fetcher, readers.fetchers.pop), {})
+        try:
+            # A signal handler's exception can skip any cleanup, so only a frame shows whether its call is running.
+            frames[sys._getframe()] = None
+            if next(filter(is_running, list(frames))) is not sys._getframe():
+                raise InUse("another thread is waiting for the next item of this iterator")
+            background = fetcher.background
+            if background is None or background.is_gone():
+                fetcher.move_to(background := self._new_background())
+            seconds = None if deadline is None else max(POLL_SECONDS_MIN, deadline - time.monotonic())
+            try:
+                background.run(fetcher.fetch(background, is_wanted), seconds)
+            except (TimedOut, Abandoned) as error:
+                # The end of a `with client:` block may have stopped the thread. The watch then moves to the next one.
+                if is_from_signal_handler(error) or background.has_lost_reader or background.calls.is_forked():
+                    raise
+            if is_wanted() and not self._watched.changes:
+                fetcher.check()
+        finally:
+            frames.pop(sys._getframe(), None)
 
     def close(self) -> None:
-        """Close this watch's connections. A waiting reader gets Abandoned; reading another change reopens them."""
-        self._pool_of(self._key).close(0.0)
+        """Cancel this watch's pending long polls. A waiting reader gets Abandoned; a later read resumes the watch."""
+        self._readers_of(self._key).close()
 
 
 class BlockingLiveCopy(LiveCopy):

@@ -26,7 +26,7 @@ MUTATIONS: ByTitle = {
         (
             "a watch survives close",
             "blocking/process_state.py",
-            [("for pool in self._watches.copy().values():", "for pool in ():")],
+            [("for readers in self._watches.copy().values():", "for readers in ():")],
         ),
         (
             "an inner with block releases locks",
