@@ -68,6 +68,11 @@ while not hubs:
 assert hubs == [None]""",
     "the first call creates the main thread's hub": f"""{PATCH}
 store.get(b'shared.none'); assert gevent.hub._get_hub(), 'later it may race with that of another thread'""",
+    "watches in greenlets": f"""{PATCH}watches = [store.watch(key=f'shared.green{{os.getpid()}}') for _ in range(3)]
+assert all(next(watch).is_start and watch.poll(0) is None for watch in watches)
+readers = [gevent.spawn(next, watch) for watch in watches]
+gevent.sleep(0); store.put(f'shared.green{{os.getpid()}}', b'1')
+assert [reader.get().value for reader in readers] == [b'1'] * 3""",
     "fork": f"""{PATCH}{BURST}{LOCK}
 if not os.fork():
     while not lock._background._is_stopped:
