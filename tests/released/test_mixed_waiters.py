@@ -80,11 +80,7 @@ def check_order(watch):
 def test_holders_never_overlap_and_new_waiters_are_served_in_order(tmp_path):
     def start(name, version):
         code = f"exec({CONTENDER!r})"
-        command = (
-            released.python(installed, code)
-            if version == "old"
-            else [sys.executable, "-c", code]
-        )
+        command = released.python(installed, code) if version == "old" else [sys.executable, "-c", code]
         return stack.enter_context(Process([*command, machines.address, name, version, str(log)]))
 
     def kill(number):
