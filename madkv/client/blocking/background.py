@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from types import FrameType
 from typing import Any, Protocol, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from madkv.client.blocking.green import Opener, has_own_hub, join, socket_class, start_daemon
 from madkv.client.blocking.inherited import close_in_children
@@ -106,7 +106,7 @@ class Background:
         self.calls, self._loop = self._path.calls, self._path.loop
         self.users: WeakKeyDictionary[User, int] = WeakKeyDictionary()
         """The open locks, leases and live copies, with their serial numbers. Accessed only by the background thread."""
-        self.watches: WeakKeyDictionary[object, None] = WeakKeyDictionary()
+        self.watches: WeakSet[object] = WeakSet()
         """The open watches. The end of an inner `with client:` block leaves the thread running for them."""
         self.has_lost_reader = False
         """Whether the reader of the client's `abandon_fd` has gone away."""

@@ -6,9 +6,10 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import timedelta
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
+from typing import Any, Generic, Self, TypeVar, cast, overload
 
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.green import Opener
@@ -20,9 +21,6 @@ from madkv.client.io.interrupts import is_from_signal_handler, is_running
 from madkv.errors import Abandoned, InUse, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 from madkv.model.arguments import as_seconds, check_seconds
-
-if TYPE_CHECKING:
-    from madkv.client.core.driver import TaskHandle
 
 T = TypeVar("T")
 
@@ -36,61 +34,37 @@ class _Fetcher(Watch[Item]):
     If the wait were suspended instead, its deadlines would pass meanwhile, and a pause would look like an outage.
     """
 
-    def __init__(self, watched: WatchedRange[Item]) -> None:
-        own = weakref.proxy(self)
-        super().__init__(lambda: own.background.calls, watched)
-        self.background: Background | None = None
-        self._task: TaskHandle | None = None
-        self._failure: BaseException | None = None  # kept until a reader has received it
-        self._wakeup = Waiter()
-
-    def move_to(self, background: Background) -> None:
-        """Continue on this thread. The previous one must be gone."""
-        self._task = self._failure = None
-        self._wakeup = Waiter()
+    def __init__(self, background: Background, watched: WatchedRange[Item]) -> None:
+        super().__init__(lambda: background.calls, watched)
         self.background = background
+        self.failures: list[Exception] = []
+        """The error of the last wait, until a reader has received it."""
+        self._cancel: Callable[[], object] = lambda: None
+        self._wakeup = Waiter()
 
-    async def fetch(self, background: Background, is_wanted: Callable[[], bool]) -> None:
+    async def fetch(self, is_wanted: Callable[[], bool]) -> None:
         """Wait until an item may be buffered. A wait that an earlier reader has left is continued, not repeated."""
-        self._wake()
-        if not is_wanted() or self._watched.changes:
-            return
-        if self._failure is None:
+        driver = self.background.calls.driver
+        driver.succeed(self._wakeup, None)
+        if is_wanted() and not self._watched.changes and not self.failures:
             self._wakeup = Waiter()
             # If the thread is closed, the reader resumes once it has stopped.
-            if (self._reader is None or self._task is None) and not background.is_closed:
-                background.watches[self] = None
-                self._task = background.calls.driver.start(self._ready(), self._on_done)
+            if self._reader is None and not self.background.is_closed:
+                self.background.watches.add(self)
+                self._cancel = driver.start(self._ready(), self._on_done).cancel
             await self._wakeup
 
-    def check(self) -> None:
-        """Raise the error with which the last wait has failed, once."""
-        if self._failure is not None:
-            try:
-                raise self._failure
-            finally:
-                self._failure = None
-
     def _on_done(self, _: None, error: BaseException | None) -> None:
-        # A reader learns of a `close` from its Readers.
-        self._failure = error if isinstance(error, Exception) and not isinstance(error, Abandoned) else None
-        self._wake()
+        if isinstance(error, Exception) and not isinstance(error, Abandoned):  # `Readers` reports a `close`
+            self.failures.append(error)
+        self.background.calls.driver.succeed(self._wakeup, None)
 
-    def _wake(self) -> None:
-        if self.background is not None:
-            self.background.calls.driver.succeed(self._wakeup, None)
-
-    def stop_soon(self) -> None:
-        """Cancel the wait and its long polls. Any thread may call this."""
-        if (background := self.background) is not None:
-            background.soon(lambda: self._stop(background))
-
-    def _stop(self, background: Background) -> None:
-        background.watches.pop(self, None)
-        if self._task is not None:
-            self._task.cancel()
+    def stop(self) -> None:
+        """Cancel the wait and its long polls."""
+        self.background.watches.discard(self)
+        self.failures.clear()
+        self._cancel()
         self._cancel_polls()
-        self._on_done(None, None)
 
 
 class Readers:
@@ -102,42 +76,40 @@ class Readers:
         self.stopped: int | None = None
         """The thread whose next read raises Abandoned, because another thread or a signal handler closed the client."""
         self.times_closed = 0
-        self.fetchers: dict[weakref.ref[_Fetcher[Any]], dict[FrameType, None]] = {}
-        """The fetcher of each iterator, and the frames of the calls that wait for it, oldest first."""
+        self.frames: dict[weakref.ref[BlockingWatch[Any]], dict[FrameType, None]] = {}
+        """For each iterator, the frames of the calls that wait for it, oldest first."""
 
     def close(self) -> None:
         """Cancel all waits."""
         self.times_closed += 1
-        for each in list(self.fetchers):
-            if (fetcher := each()) is not None:
-                fetcher.stop_soon()
-
-
-class _Key:
-    """Identifies the Readers of a watch."""
+        for each in list(self.frames):
+            if (watch := each()) is not None:
+                watch._stop_soon()
 
 
 class BlockingWatch(Generic[Item]):
     """An iterator over the changes to a range. The client's background thread fetches them."""
+
+    _fetcher: _Fetcher[Item] | None = None
 
     def __init__(
         self,
         watched: WatchedRange[Item],
         new_background: Callable[[], Background],
         readers_of: Callable[[object], Readers],
-        key: _Key | None = None,
+        key: object = None,
     ) -> None:
         """`new_background()` and `readers_of(key)` return the background thread and the Readers in this process."""
         self._watched = watched
         self._new_background = new_background
         self._readers_of = readers_of
-        self._key = key or _Key()
-        self._fetcher = _Fetcher(watched)
-        readers_of(self._key)  # the watch counts as open from now on
+        self._key = key or watched
 
-    def __del__(self) -> None:
-        if hasattr(self, "_fetcher"):  # a signal handler may have interrupted `__init__`
-            self._fetcher.stop_soon()
+    def _stop_soon(self) -> None:
+        if (fetcher := self._fetcher) is not None:
+            fetcher.background.soon(fetcher.stop)
+
+    __del__ = _stop_soon
 
     def together(self) -> "BlockingWatch[list[Change]]":
         """Return an iterator over lists of changes that were applied atomically.
@@ -189,25 +161,25 @@ class BlockingWatch(Generic[Item]):
 
     def _wait(self, readers: Readers, is_wanted: Callable[[], bool], deadline: float | None) -> None:
         """Wait until an item is buffered, the watch is closed, or the deadline has passed. It may return earlier."""
-        fetcher = self._fetcher
-        frames = readers.fetchers.setdefault(weakref.ref(fetcher, readers.fetchers.pop), {})
+        frames = readers.frames.setdefault(weakref.ref(self, readers.frames.pop), {})
         try:
             # A signal handler's exception can skip any cleanup, so only a frame shows whether its call is running.
             frames[sys._getframe()] = None
             if next(filter(is_running, list(frames))) is not sys._getframe():
                 raise InUse("another thread is waiting for the next item of this iterator")
-            background = fetcher.background
-            if background is None or background.is_gone():
-                fetcher.move_to(background := self._new_background())
+            if self._fetcher is None or self._fetcher.background.is_gone():
+                self._fetcher = _Fetcher(self._new_background(), self._watched)
+            fetcher, background = self._fetcher, self._fetcher.background
             seconds = None if deadline is None else max(POLL_SECONDS_MIN, deadline - time.monotonic())
             try:
-                background.run(fetcher.fetch(background, is_wanted), seconds)
+                background.run(fetcher.fetch(is_wanted), seconds)
             except (TimedOut, Abandoned) as error:
                 # The end of a `with client:` block may have stopped the thread. The watch then moves to the next one.
                 if is_from_signal_handler(error) or background.has_lost_reader or background.calls.is_forked():
                     raise
             if is_wanted() and not self._watched.changes:
-                fetcher.check()
+                with suppress(IndexError):
+                    raise fetcher.failures.pop()
         finally:
             frames.pop(sys._getframe(), None)
 
