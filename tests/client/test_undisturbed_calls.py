@@ -61,7 +61,7 @@ def interrupt_the_next_wait(monkeypatch: pytest.MonkeyPatch, proxy: Proxy) -> No
         raise KeyboardInterrupt
 
     proxy.decide = hold_writes
-    monkeypatch.setattr(background.Background, "_is_gone", interrupt)
+    monkeypatch.setattr(background.Background, "is_gone", interrupt)
 
 
 @pytest.mark.gate
