@@ -45,7 +45,7 @@ class ProcessState:
         self._routing_table = RoutingTable(addresses)
         self._abandoned_sessions: dict[tuple[int, int], bytes | None] = {}  # see `Groups.abandoned_sessions`
         # The pool gets only a weak reference, because a cycle would keep an unreferenced client's sockets open.
-        self.pool = Pool(partial(ProcessState._open_path, proxy(self)))
+        self.pool = Pool(partial(ProcessState._path, proxy(self), notice))
         self.lease_puts = BackgroundWrites()
         self._watches: dict[ref[object], Readers] = {}
         # The first background thread, if any, under the key None, so that `setdefault` can publish it atomically. If
@@ -71,10 +71,6 @@ class ProcessState:
         new._is_used = self._is_used
         close_inherited()
         return self._children.setdefault(new.process, new)
-
-    def _open_path(self) -> FastPath:
-        """Return a new FastPath, initialised with the client's current routing information."""
-        return self._path(self._notice)
 
     def _path(self, notice: Callable[[str], object]) -> FastPath:
         self._is_used = True
