@@ -93,6 +93,14 @@ class QueueTests(OnAClock):
         self.result(gatherResults([lost, second]))
         self.assertEqual([], [line for line in self.notices if "job was lost" in line])
 
+    def test_a_refusal_behind_a_dead_waiter_does_not_claim_a_holder(self):
+        self.wait(0, self.store)
+        self.server.disconnect(self.store)
+        self.holder.release()
+        late = self.wait(1, wait=1)
+        self.advance(1)
+        self.assertIn("the lock job is free, but an earlier waiter", str(self.error(late, LockTaken)))
+
     def test_deleting_the_key_of_a_holder_that_has_waited_breaks_its_lock(self):
         self.wait(0, hold_seconds=1000, seconds=3600).addErrback(lambda _: None)
         self.wait(1)

@@ -366,6 +366,19 @@ entered.wait()
     assert other.lock_holder(b"shared.daemon") is not None
 
 
+def test_an_exit_takes_a_waiting_daemon_thread_out_of_the_queue(server: ServerProcess, other: BlockingClient) -> None:
+    program = """
+import os, threading, time
+threading.excepthook = lambda failed: failed.exc_type is SystemExit or os._exit(1)
+threading.Thread(target=store.lead, args=(b"shared.standby", print, 600), daemon=True).start()
+while store.count(prefix=b"shared.standby") < 2:
+    time.sleep(0.01)
+"""
+    with other.lock(b"shared.standby"):
+        run_program(server, program)
+        assert other.count(prefix=b"shared.standby") == 1
+
+
 # --- Callbacks and exceptions -----------------------------------------------------------------------------------------
 
 

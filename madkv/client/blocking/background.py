@@ -51,6 +51,7 @@ class User(Protocol):
     """The thread or greenlet that acquired the lock or lease, or started the live copy."""
     _is_block: bool
     """Whether this is a lock or lease that was acquired by a `with` statement."""
+    _is_acquired: bool
 
     async def _shut_down(self) -> None:
         """Release the lock or lease, or stop the live copy."""
@@ -110,6 +111,8 @@ class Background:
         """The open watches. The end of an inner `with client:` block leaves the thread running for them."""
         self.has_lost_reader = False
         """Whether the reader of the client's `abandon_fd` has gone away."""
+        self.is_exiting = False
+        """Whether the process is exiting."""
         self.is_closed = False
         """Whether the thread has stopped accepting new users."""
         self.successor: dict[None, Background] = {}
@@ -399,7 +402,8 @@ def close_all() -> None:
         # A client without locks or leases has nothing to release, so the exit does not wait for its store.
         # But a hub that wakes up while the interpreter exits can crash the process.
         if background.calls.at_close or has_own_hub(background._thread):
-            background.close(lambda _, user: user._is_block and user._opener.thread in others)
+            background.is_exiting = True
+            background.close(lambda _, user: user._is_block and user._is_acquired and user._opener.thread in others)
 
 
 def block_signals() -> Iterable[int] | None:

@@ -108,6 +108,8 @@ class BlockingLease(Lease):
         try:
             background.run(entering.wait())
         except Abandoned:
+            if background.is_exiting and opener.thread.daemon:
+                raise SystemExit from None  # The thread was waiting its turn, and ends without a traceback.
             if self._entering is not entering and background.is_closed:
                 return False
             if background.is_closed or background.calls.is_forked():

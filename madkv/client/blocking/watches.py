@@ -192,7 +192,7 @@ class BlockingLiveCopy(LiveCopy):
     """A live copy as a context manager. The client's background thread applies the changes."""
 
     _opener: Opener
-    _is_block = False
+    _is_block = _is_acquired = False
 
     def __init__(self, new_background: "Callable[[], Background]", watched: WatchedRange[Any]) -> None:
         """`new_background` returns the client's background thread for the current process."""

@@ -158,15 +158,18 @@ class Lock(Lease):
                 stop()
         if not queue.is_blocked:
             return queue.has_place
-        value = shown((await self._holder_entry(queue, ops))[NUMBER_BYTES:])
+        entry = await self._holder_entry(queue, ops)
+        if entry is None:
+            raise LockTaken(f"{self.shown} is free, but an earlier waiter, which may have died, comes first")
+        value = shown(entry[NUMBER_BYTES:])
         taken = f"{self.shown} is taken: {value}" if value else f"{self.shown} is taken"
         if self._own_holder(ops) is not None:
             raise LockTaken(f"{taken}; {OWN_LOCK}")
         raise LockTaken(taken if value else f"{taken} by another client")
 
-    async def _holder_entry(self, queue: WaitingQueue, ops: StoreOps) -> bytes:
-        """Return the entry of a client that keeps this one waiting; empty if that is unknown."""
-        return queue.ahead.get(self.name) or await ops.get(self.name) or b""
+    async def _holder_entry(self, queue: WaitingQueue, ops: StoreOps) -> bytes | None:
+        """Return the entry of a holder that keeps this client waiting, if there is one."""
+        return queue.ahead.get(self.name) or await ops.get(self.name)
 
     def _own_holder(self, ops: StoreOps) -> Grant | None:
         """If this client itself holds the lock, or all permits, return one of those grants."""
