@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 
+from madkv.client.coordination.locks import TICKET_PATTERN
 from madkv.client.coordination.semaphores import SUFFIX
 from madkv.client.core.inflight import CallsInFlight
 from madkv.operate.admin_client import AdminClient
@@ -29,7 +30,8 @@ def candidates(percentiles: Sequence[bytes]) -> list[tuple[bytes, float]]:
     # Inside a work queue, a split would make each call a two-phase commit.
     queues = _prefixes_of(b"/body/", percentiles) & _prefixes_of(b"/ready/", percentiles)
     indivisible = sorted(semaphores | queues)
-    calls = Counter(next(filter(key.startswith, indivisible), key) for key in percentiles)
+    keys = [TICKET_PATTERN.split(key)[0] for key in percentiles]  # A lock without its tickets would not be fair.
+    calls = Counter(next(filter(key.startswith, indivisible), key) for key in keys)
     halver = Halver()
     for key, count in sorted(calls.items()):
         halver.add(key, count, is_leased=False)

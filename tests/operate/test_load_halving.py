@@ -39,6 +39,12 @@ def test_no_candidate_is_inside_a_semaphore_whose_entries_are_gone() -> None:
     assert candidates(entries + [b"web"] * 25) == [(b"w", 0.25)]
 
 
+def test_no_candidate_separates_a_lock_from_its_tickets() -> None:
+    keys = [b"job"] * 40 + [b"job\0waiter/%016x" % number for number in range(35)]
+    assert candidates(keys) == []
+    assert candidates(keys + [b"web"] * 25) == [(b"w", 0.25)]
+
+
 @pytest.mark.parametrize(("key", "words"), [(b"a b", "'a b'"), (b"s1", "--hex 7331"), (b"\xff", "--hex ff")])
 def test_the_command_quotes_its_key(key: bytes, words: str) -> None:
     assert split_command(key) == f"madkv split {words}"
