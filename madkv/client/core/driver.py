@@ -12,7 +12,6 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from collections.abc import Awaitable, Callable, Coroutine
     from typing import Any, Protocol, TypeVar
 
-    from madkv.client.core.inflight import CallsInFlight
     from madkv.model.addresses import Address
     from madkv.wire.pending_calls import Caller
 
@@ -73,8 +72,8 @@ class Driver(Protocol):
     def connect(self, address: Address, try_seconds: float) -> Awaitable[Caller]:
         """Connect to one of a host's addresses within CONNECT_SECONDS_MAX."""
 
-    async def limit(self, calls: CallsInFlight, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine as one of `calls.timeouts`. If that cancels it, raise the result of `calls.unwound`."""
+    async def limit(self, calls: Any, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine as one of a CallsInFlight's `timeouts`. If that cancels it, raise what `unwound` returns."""
         raise AssertionError("the blocking client's loop has a deadline instead")
 
     def expire(self, call: Any) -> None:
