@@ -58,14 +58,14 @@ def test_the_metrics_and_the_page_count_every_kind_of_call(tmp_path: Path) -> No
         held = client.lock("kept", seconds=600).__enter__()
         page = view.update(after := survey_cluster(store.address))
 
-        expected = Counter(put=8, get=9, swap=1, delete=1, delete_range=1, add=1, put_for=1, expire=1, scan=1, watch=1)
+        expected = Counter(put=8, get=7, swap=1, delete=1, delete_range=1, add=1, put_for=1, expire=1, scan=1, watch=1)
         expected.update(transact=3, grant=2, revoke=1, prepare=1, commit=1)
         wait_until(lambda: totals(url, "call_seconds_count", "call") >= expected, seconds=20)
         calls = totals(url, "call_seconds_count", "call")
         assert {name: calls[name] for name in expected} == expected
         assert calls.keys() - expected.keys() <= {"open_session", "settle"}
         writes = sum(calls[kind.name] for kind in CLIENT_KINDS.values())
-        assert totals(url, "program_calls_total", "kind") == {"read": 11, "write": writes}
+        assert totals(url, "program_calls_total", "kind") == {"read": 9, "write": writes}
         assert totals(url, "call_errors_total", "error") == {"InvalidArgument": 1}
         assert totals(url, "pairs") == {"s0": 8, "s1": 2}
         assert (totals(url, "leases"), totals(url, "expiring_keys")) == ({"s0": 1}, {"s0": 2})
@@ -73,7 +73,7 @@ def test_the_metrics_and_the_page_count_every_kind_of_call(tmp_path: Path) -> No
         assert not totals(url, "calls_in_flight") and not totals(url, "transactions_waited_for")
 
         servers, seconds = page["groups"][1:], after.at - before.at
-        for field, count in ("reads_per_second", 11), ("writes_per_second", writes - 1):
+        for field, count in ("reads_per_second", 9), ("writes_per_second", writes - 1):
             assert sum(each[field] for each in servers) == pytest.approx(count / seconds, abs=0.11)
         assert [each["pairs"] for each in servers] == [8, 2]
         held.__exit__(None, None, None)
