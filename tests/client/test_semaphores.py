@@ -173,6 +173,21 @@ def test_the_reads_of_a_waiter_do_not_grow_with_the_queue(group: Group, count: i
     assert max(ops.pairs_read for _, ops in waiters) <= 7 * count + 4
 
 
+def test_a_release_wakes_one_waiter_if_all_joined_in_the_reverse_order_of_their_leases(group: Group) -> None:
+    def join() -> None:
+        ops = Suspending(group)
+        ops.after_write = lambda kind: kind == GRANT and len(waiters) < 20 and join()
+        waiters.append((permit := semaphore_of(ops, 1, None), ops))
+        Deferred.fromCoroutine(permit.acquire())
+
+    waiters: list[tuple[AsyncSemaphore, Suspending]] = []
+    join()
+    for permit, _ in reversed(waiters):
+        assert permit.is_held
+        leave(permit)
+        assert sum([ops.wake() for _, ops in waiters]) <= 1
+
+
 def test_a_permit_whose_key_was_deleted_is_lost(group: Group) -> None:
     steps = Played(group)
     place = enter(semaphore_of(steps))

@@ -118,13 +118,13 @@ class Lock(Lease):
         ticket = name + TICKET % grant.number
         await execute(ops, ReadSet(), [Change(ticket, b"", grant.number)])
         self._renew(grant)  # even while waiting
-        queue = WaitingQueue(name, ticket, ticket, 1, lambda key, _: key != ticket and self._is_in_queue(key))
+        queue = WaitingQueue(name, ticket, ticket, 1, lambda key, _: 0 if key == ticket else self._rank_of(key))
         while verdict.conflict is not None and await self._wait_in(queue, ops, deadline):
             verdict = await self._take(ops, grant, ReadSet(), [Change(ticket, None)])
         return verdict.is_done
 
     async def _try_without_ticket(self, ops: StoreOps, deadline: float) -> bool:
-        queue = WaitingQueue(self.name, self.name, None, 1, lambda *_: True)
+        queue = WaitingQueue(self.name, self.name, None, 1, lambda *_: 1)
         while True:
             await self._wait_in(queue, ops, deadline)
             grant = await self._add_grant(ops, self.name)
@@ -133,8 +133,10 @@ class Lock(Lease):
                 return verdict.is_done
             await self._discard(grant, ops)
 
-    def _is_in_queue(self, key: bytes) -> bool:
-        return key == self.name or TICKET_PATTERN.fullmatch(key, len(self.name)) is not None
+    def _rank_of(self, key: bytes) -> int:
+        """Return 1 for the lock's key, more for a ticket, and 0 for any other key."""
+        is_ticket = TICKET_PATTERN.fullmatch(key, len(self.name))
+        return 1 + int(key[-16:], 16) if is_ticket else int(key == self.name)
 
     async def _take(self, ops: StoreOps, grant: Grant, checks: ReadSet, changes: list[Change]) -> Verdict:
         """Write the lock's key if it is absent, in a transaction with these further checks and changes."""

@@ -54,11 +54,11 @@ class Semaphore(Lock):
         self.token = verdict.token
         self.entry = encode_number(self.token) + self._value
         self._renew(grant)  # even while waiting
-        queue = WaitingQueue(name + SUFFIX % 0, name + SUFFIX % self.token, self.name, self._count, self._is_ahead)
+        queue = WaitingQueue(name + SUFFIX % 0, name + SUFFIX % self.token, self.name, self._count, self._rank)
         return await self._wait_in(queue, ops, deadline)
 
-    def _is_ahead(self, key: bytes, entry: bytes) -> bool:
-        """Return whether a pair is an entry with a lower token.
+    def _rank(self, key: bytes, entry: bytes) -> int:
+        """Return the token of a pair that is an entry with a lower token, and otherwise 0.
 
         Lease numbers and tokens come from the same counter, so an entry's lease number is always below its token. This
         bounds the range to read, and distinguishes entries from other keys with the same prefix, such as locks and
@@ -66,11 +66,12 @@ class Semaphore(Lock):
         """
         suffix = SUFFIX_PATTERN.fullmatch(key, len(self._semaphore))
         if suffix is None or len(entry) < NUMBER_BYTES:
-            return False
-        return int(suffix[1], 16) < decode_number(entry[:NUMBER_BYTES]) < self.token
+            return 0
+        token = decode_number(entry[:NUMBER_BYTES])
+        return token if int(suffix[1], 16) < token < self.token else 0
 
     async def _holder_entry(self, queue: WaitingQueue, ops: StoreOps) -> bytes:
-        return min(queue.ahead.values())
+        return min(queue.ahead.values()) if queue.is_complete else bytes(NUMBER_BYTES)  # Further back, it is unknown.
 
     def _own_holder(self, ops: StoreOps) -> Grant | None:
         permits = [grant for key, grant in ops.held.items() if key[: -len(SUFFIX % 0)] == self._semaphore]

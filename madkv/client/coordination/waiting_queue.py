@@ -14,14 +14,15 @@ from madkv.wire.changes import decode_changes
 from madkv.wire.codec import Pair
 from madkv.wire.pages import PageRange
 
+Rank = Callable[[bytes, bytes], int]
+"""Returns a pair's place in the queue, as a number that rises towards the back; 0 unless it is ahead of the waiter."""
+
 
 class WaitingQueue:
     """One waiter's view of a queue."""
 
-    def __init__(
-        self, start: bytes, last: bytes, own: bytes | None, count: int, is_ahead: Callable[[bytes, bytes], bool]
-    ) -> None:
-        """The keys from `start` to `last` include `own` and all ahead of it. `is_ahead` takes a key and its value.
+    def __init__(self, start: bytes, last: bytes, own: bytes | None, count: int, rank: Rank) -> None:
+        """The keys from `start` to `last` include `own`, and all that are ahead of it.
 
         `own` is None for a waiter that has no place in the queue, and only waits for the others to leave.
         """
@@ -29,12 +30,12 @@ class WaitingQueue:
         self._last = last
         self._own = own
         self._count = count
-        self._is_ahead = is_ahead
+        self._rank = rank
         self._position: bytes | None = None  # The changes after it bring `ahead` up to date.
         self._watched = start, last + b"\0"
-        self._is_complete = False
+        self.is_complete = False
         self.ahead: dict[bytes, bytes] = {}
-        """Pairs that are ahead of this waiter: all of them if `_is_complete`."""
+        """Pairs that are ahead of this waiter: all of them if `is_complete`."""
         self.has_place = True
         """False once the waiter's key is gone, or a split has divided the queue."""
 
@@ -51,52 +52,46 @@ class WaitingQueue:
             for _, changed in decode_changes(changes or b""):
                 for key, value in changed:
                     self._apply(key, value)
-            if changes is None or (len(self.ahead) < self._count and not self._is_complete):
+            if changes is None or (len(self.ahead) < self._count and not self.is_complete):
                 await self._read(ops)
 
     def _apply(self, key: bytes, value: bytes | None) -> None:
         if key == self._own:
             self.has_place = value is not None
-        elif value is not None and self._is_ahead(key, value):
+        elif value is not None and self._rank(key, value):
             self.ahead[key] = value
         else:
             self.ahead.pop(key, None)
 
     async def _read(self, ops: StoreOps) -> None:
         """Read the front of the queue, and the nearest keys if this waiter is further back."""
-        pairs, self.ahead = await self._read_until(ops, self._start, self._last, 2 * self._count)
-        self._is_complete = len(self.ahead) < 2 * self._count
-        if self._own is None:
-            return
-        if self._is_complete:
-            self.has_place = self._own in pairs
-            self._watched = self._start, max([self._own, *self.ahead]) + b"\0"
-        elif self._position is not None:
-            pairs, nearest = await self._read_until(ops, self._start, self._own, self._count, reverse=True)
-            self.has_place = self._own in pairs
-            if len(nearest) == self._count:
-                self.ahead = nearest
-            keys = self._own, *self.ahead
-            self._watched = min(keys), max(keys) + b"\0"
-        if len(ops.subranges(self._start, self._last)) > 1:
-            self.has_place = False
+        own, count = self._own, self._count
+        pairs, self.is_complete = await self._read_until(ops, self._last, 2 * count)
+        if own is not None and not self.is_complete and self._position is not None:
+            nearest, _ = await self._read_until(ops, own, count, reverse=True)
+            pairs = nearest + await _read_all(ops, PageRange(own + b"\0", self._last + b"\0"))
+        ahead = sorted([pair for pair in pairs if self._rank(*pair)], key=lambda pair: self._rank(*pair))
+        if own is not None and (self.is_complete or self._position is not None):
+            self.has_place = own in dict(pairs) and len(ops.subranges(self._start, self._last)) == 1
+            self._last = max([own, *dict(ahead)])  # No key can move ahead from beyond.
+        self.is_complete &= len(ahead) < 2 * count
+        self.ahead = dict(ahead if self.is_complete else ahead[-count:])
+        keys = [own or self._start, *self.ahead]
+        self._watched = self._start if self.is_complete else min(keys), max(keys) + b"\0"
 
     async def _read_until(
-        self, ops: StoreOps, first: bytes, last: bytes, wanted: int, reverse: bool = False
-    ) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
-        """Read a range until `wanted` pairs are ahead. Return all pairs that were read, and those."""
-        limit = wanted + 1
-        pairs = await _read_all(ops, PageRange(first, last + b"\0", reverse, limit))
-        ahead = [pair for pair in pairs if self._is_ahead(*pair)]
-        if len(ahead) < wanted and len(pairs) == limit:  # The range has other keys too.
-            pairs = await _read_all(ops, PageRange(first, last + b"\0", reverse))
-            ahead = [pair for pair in pairs if self._is_ahead(*pair)]
-        return dict(pairs), dict(ahead[:wanted])
+        self, ops: StoreOps, last: bytes, wanted: int, reverse: bool = False
+    ) -> tuple[list[Pair], bool]:
+        """Read at least `wanted` pairs that are ahead, if there are as many. Also return whether that was all."""
+        pairs = await _read_all(ops, PageRange(self._start, last + b"\0", reverse, wanted + 1))
+        if len(pairs) > wanted > sum([bool(self._rank(*pair)) for pair in pairs]):
+            return await _read_all(ops, PageRange(self._start, last + b"\0", reverse)), True
+        return pairs, len(pairs) <= wanted
 
 
 async def _read_all(ops: StoreOps, rest: PageRange | None) -> list[Pair]:
     pairs: list[Pair] = []
-    while rest is not None:
+    while rest is not None and not rest.is_empty:
         page, rest = await ops.page(rest)
         pairs += page
     return pairs

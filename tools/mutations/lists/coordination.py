@@ -69,17 +69,17 @@ MUTATIONS: ByTitle = {
         (
             "a semaphore's waiter proceeds when its nearest predecessor has left",
             "client/coordination/waiting_queue.py",
-            [(" or (len(self.ahead) < self._count and not self._is_complete)", "")],
+            [(" or (len(self.ahead) < self._count and not self.is_complete)", "")],
         ),
         (
             "a semaphore's release wakes all waiters",
             "client/coordination/waiting_queue.py",
-            [("self._watched = min(keys),", "self._watched = self._start,")],
+            [("self._start if self.is_complete else min(keys),", "self._start,")],
         ),
         (
             "a semaphore counts a key whose token is not above its lease number",
             "client/coordination/semaphores.py",
-            [("return int(suffix[1], 16) < decode_number", "return decode_number")],
+            [("if int(suffix[1], 16) < token <", "if token <")],
         ),
     ],
     "a lock that is not fair": [
