@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from types import FrameType
-from typing import Any, Generic, Self, TypeVar, cast, overload
+from typing import Any, Generic, Self, TypeVar, overload
 
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.green import Opener
@@ -125,7 +125,7 @@ class BlockingWatch(Generic[Item]):
 
     def __next__(self) -> Item:
         """Wait for the next change, and return it. Raises Abandoned if another thread closes the client."""
-        return cast(Item, self.poll(None))
+        return self.poll(None)  # type: ignore[return-value]  # a signal handler could run in `cast`, and lose the item
 
     @overload
     def poll(self, timeout: float | timedelta | None) -> Item | None: ...
