@@ -10,6 +10,7 @@ import sys
 import time
 from collections import Counter
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -59,10 +60,10 @@ def check_turns(lines):
     return turns
 
 
-def check_order(watch):
+def check_order(history):
     """Assert that no ticket was served before one that was already waiting when its lease was granted."""
     ahead_of, served = {}, 0
-    while changes := watch.poll(1):
+    for changes in history:
         if changes[0].is_start:
             ahead_of = {}
             continue
@@ -103,6 +104,12 @@ def test_holders_never_overlap_and_new_waiters_are_served_in_order(tmp_path):
     def turns():
         return check_turns(log.read_text().splitlines())
 
+    def all_had_turns(before):
+        history.extend(iter(partial(watch.poll, 0.01), None))  # A restarted machine forgets its changes.
+        since = turns() - before
+        return all(since[role] >= 3 for role in roles)
+
+    history = []
     rng, log = random.Random(SEED), tmp_path / "turns"
     log.touch()
     installed = released.shared(released.NEWEST)
@@ -110,17 +117,15 @@ def test_holders_never_overlap_and_new_waiters_are_served_in_order(tmp_path):
     with Machines(tmp_path / "store", 3) as machines, BlockingClient(machines.address) as store, ExitStack() as stack:
         machines.grow(3)
         watch = store.watch(prefix="lock").together()
-        watch.poll(None)
         contenders = [start(*role) for role in roles]
         faults, end = 0, time.monotonic() + SECONDS
         while time.monotonic() < end:
             for fault in kill_holder, lambda: kill(rng.randrange(len(roles))), kill_leader:
-                before = turns()
-                wait_until(lambda before=before: all((turns() - before)[role] >= 3 for role in roles))
+                wait_until(partial(all_had_turns, turns()), poll_seconds=0.3)
                 fault()
                 faults += 1
         for each in contenders:
             each.signal(signal.SIGKILL)
-        served = check_order(watch)
+    served = check_order(history)
     assert served
     print(f"\nseed {SEED}: {faults} faults, {served} tickets served, turns: {dict(turns())}")
