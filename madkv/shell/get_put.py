@@ -3,6 +3,7 @@
 import time
 from argparse import Namespace
 from collections.abc import Callable
+from contextlib import closing
 from typing import BinaryIO, TypeVar
 
 from madkv.client.certificates import default_tls_files
@@ -27,12 +28,13 @@ def _call(options: Namespace, call: Callable[[FastPath], T]) -> T:
     loop = Loop(connector(default_tls_files(options.server, options.managers)))
     loop.deadline = None if timeout is None else time.monotonic() + timeout
     path = FastPath(loop, CallsInFlight(loop, options.server, options.managers, notice))
-    try:  # Any other exception, such as KeyboardInterrupt, may leave the FastPath inconsistent.
-        result = call(path)
-    except MadKVError:
+    with closing(loop):  # After any other exception, such as KeyboardInterrupt, the FastPath may be inconsistent.
+        try:
+            result = call(path)
+        except MadKVError:
+            path.close()
+            raise
         path.close()
-        raise
-    path.close()
     return result
 
 
