@@ -56,8 +56,8 @@ MUTATIONS: ByTitle = {
     "a semaphore that is not fair": [
         (
             "a place in a semaphore while earlier clients wait",
-            "client/coordination/waiting_queue.py",
-            [("len(self.ahead) >= self._count", "len(self.ahead) > self._count")],
+            "client/coordination/semaphores.py",
+            [("self._count, self._rank)", "self._count + 1, self._rank)")],
         ),
         (
             "a client that waits for a semaphore does not renew its lease",
