@@ -97,7 +97,7 @@ def test_locks_and_semaphores_under_its_name_take_no_permit(group: Group, name: 
 
 
 @pytest.mark.parametrize("key", [b"s/", b"s/seen/4711", b"s/0000000000000001", b"s/000000000000000-"])
-@pytest.mark.parametrize("value", [b"", b"\0\0\1", bytes(8), b"some long text"])
+@pytest.mark.parametrize("value", [b"", b"\0\0\1", bytes(8), (1).to_bytes(8), b"some long text"])
 def test_plain_keys_under_its_name_take_no_permit(group: Group, key: bytes, value: bytes) -> None:
     leave(enter(semaphore_of(Played(group), 1)))  # so that later tokens are above the numbers in the keys
     group.pairs[key] = value
