@@ -372,7 +372,7 @@ import os, threading, time
 threading.excepthook = lambda failed: failed.exc_type is SystemExit or os._exit(1)
 threading.Thread(target=store.lead, args=(b"shared.standby", print, 600), daemon=True).start()
 while store.count(prefix=b"shared.standby") < 2:
-    time.sleep(0.01)
+    time.sleep(0.01)  # until the thread has its ticket
 """
     with other.lock(b"shared.standby"):
         run_program(server, program)

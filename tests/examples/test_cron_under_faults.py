@@ -144,7 +144,7 @@ class Run:
         action, roles = fault.split()
         self.wait(lambda: self.store.survives(1), poll_seconds=0.5)
         machine = self.wait(self.store.lock_machine)
-        time.sleep(self.random.uniform(0, 2))
+        time.sleep(self.random.uniform(0, 2))  # Vary when the fault meets the renewals.
         runs = len(self.accepted)
         self.wait(lambda: self.accepted[runs:], poll_seconds=0.001)
         time.sleep(self.random.uniform(0, 0.02))  # Strike within a tick, so that a claim may outlive its leader's term.
@@ -170,7 +170,7 @@ class Run:
                 self.seconds[fault, "fault to new holder"].append(elected - began)
                 if action == "terminate":
                     self.seconds[fault, "release to new holder"].append(elected - times_of(self.holders, [None])[0])
-            time.sleep(max(0, began + TTL_SECONDS + 2 - time.monotonic()))
+            time.sleep(max(0, began + TTL_SECONDS + 2 - time.monotonic()))  # The fault outlasts the TTL.
             healed = time.monotonic()
         self.wait_until_registered(COPIES)
         self.seconds[fault, "healing to all registered"].append(time.monotonic() - healed)

@@ -37,7 +37,7 @@ with BlockingClient(address, notice=len) as store:
         guard = store.lock(name, **options) if name == "lock" else store.semaphore(name, 2, **options)
         with contextlib.suppress(LockLost), guard:
             os.write(log, f"enter {{name}} {{os.getpid()}} {{guard.token}} {{version}}\\n".encode())
-            time.sleep(0.05)
+            time.sleep(0.05)  # long enough for an overlap to show
             os.write(log, f"leave {{name}} {{os.getpid()}}\\n".encode())
         time.sleep(0.2)  # Old clients take no ticket, so they need moments in which nobody waits for the lock.
 """
