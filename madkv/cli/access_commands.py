@@ -7,7 +7,6 @@ from pathlib import Path
 
 from madkv.cli.options import Commands, add_command, add_managers
 
-NAMES = "allow", "revoke", "access"
 _STATUSES = (
     "1 refused, or not yet in force in the partitions on stderr; 2 no manager responds, or an argument is invalid"
 )

@@ -4,8 +4,9 @@ Scripts start commands very often, and reading a data directory needs attrs, whi
 So `store_record` is imported only if there is a directory to read.
 """
 
+from __future__ import annotations
+
 import os
-from pathlib import Path
 
 from madkv.client.certificates import PLACES, default_tls_files
 from madkv.errors import InvalidArgument, MadKVError, Rejected
@@ -17,6 +18,10 @@ from madkv.model.addresses import (
     show_address,
 )
 from madkv.tls import TLSFiles
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # `madkv get` starts faster without these imports
+    from pathlib import Path
 
 RECORD_FILE = "MACHINE"  # the same as in madkv.storage.directory.machine_record, which is slow to import
 
@@ -31,6 +36,8 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
     if given is not None:
         given = as_address_list(given)
     if directory is None and given is None and not os.environ.get(ADDRESS_VARIABLE) and os.path.exists(RECORD_FILE):
+        from pathlib import Path
+
         directory = Path.cwd()
     if directory is not None:
         from madkv.cli.store_record import choose, files_in, record_in
@@ -45,19 +52,21 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
         except InvalidArgument as error:
             raise InvalidArgument(f"${ADDRESS_VARIABLE}: {error}") from None
     if given is None:
-        places = [Path(place) for place in PLACES if os.path.exists(place)]
+        places = [place for place in PLACES if os.path.exists(place)]
         given = _address_from(places) if places else DEFAULT_ADDRESS
     return given, default_tls_files(given, None)
 
 
-def _address_from(places: list[Path]) -> str:
+def _address_from(places: list[str]) -> str:
     """Return the address of the store in these directories, or the default address if they have none."""
+    from pathlib import Path
+
     from madkv.cli.store_record import choose, cluster_at, record_in
     from madkv.storage.directory.directory import WrongDirectory
     from madkv.storage.directory.machine_record import unfinished_start
 
     records = {}
-    for place in places:
+    for place in map(Path, places):
         is_own = not place.is_absolute()
         try:
             records[place] = record_in(place)

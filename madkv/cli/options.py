@@ -1,13 +1,18 @@
 """Helpers for declaring subcommands and their shared options."""
 
+from __future__ import annotations
+
 import argparse
-from pathlib import Path
-from typing import Any, TypeAlias
 
 from madkv.client.certificates import PLACES
 from madkv.errors import MadKVError
 from madkv.model.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS, DEFAULT_PORT, parse_store_addresses, show_address
 from madkv.tls import OPTIONS, VARIABLES
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # `madkv get` starts faster without these imports
+    from pathlib import Path
+    from typing import Any, TypeAlias
 
 _ADDRESS_DEFAULT = (
     f"a lone HOST means port {DEFAULT_PORT}; "
@@ -96,11 +101,17 @@ def add_store(command: argparse.ArgumentParser) -> None:
 def _add_directory(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--dir",
-        type=Path,
+        type=_path,
         metavar="DIR",
         help="the data directory of `madkv start` on this machine, for the store's address and certificate; default: "
         f"any of {', '.join(PLACES)}",
     )
+
+
+def _path(text: str) -> Path:
+    from pathlib import Path
+
+    return Path(text)
 
 
 def add_tls(command: argparse.ArgumentParser, *, is_operator: bool) -> None:

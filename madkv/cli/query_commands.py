@@ -6,7 +6,6 @@ import os
 from madkv.cli.options import Commands, add_command, add_managers
 from madkv.limits import SAMPLE_ROWS_MAX, SAMPLE_SECONDS_MAX
 
-NAMES = ("top", "du", "holder", "compare")
 _STATUSES = "0 shown; 1 failed, with the reason on stderr; 2 no manager responds, or an argument is invalid"
 
 

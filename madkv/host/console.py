@@ -1,14 +1,19 @@
 """Output and exit statuses of commands. A command completes its work even if its output cannot be written."""
 
+from __future__ import annotations
+
 import atexit
 import os
 import sys
 import time
 from collections.abc import Callable
-from typing import TextIO
 
 from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError
 from madkv.host.os_errors import explain
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # `madkv get` starts faster without these imports
+    from typing import TextIO
 
 PROGRESS_SECONDS = 3.0
 REDRAW_SECONDS = 0.5

@@ -6,12 +6,9 @@ Only Linux reveals the process, and only if it belongs to the same user.
 import errno
 import os
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
 UNKNOWN = "another process"
-_PROC = Path("/proc")
 _LISTENING = "0A"
 
 
@@ -22,10 +19,10 @@ def explain(error: OSError) -> str:
     return f"{error.filename}: {reason(error, error.filename)}"
 
 
-def explain_write(error: OSError, directory: Path) -> str:
+def explain_write(error: OSError, directory: os.PathLike[str]) -> str:
     """Like `explain`, for a write to a file in `directory`. The error of a full disk usually has no path."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return f"the disk of {directory.absolute()} is full: free some space there"
+        return f"the disk of {os.path.abspath(directory)} is full: free some space there"
     return explain(error)
 
 
@@ -38,22 +35,14 @@ def reason(error: OSError, path: str | os.PathLike[str]) -> str:
     text = error.strerror or str(error)
     if sys.platform == "win32" or error.errno not in (errno.EACCES, errno.EPERM):
         return text
-    existing = requested = Path(path).absolute()
-    while not _can_stat(existing):
-        existing = existing.parent
-    owner, user = existing.stat().st_uid, os.geteuid()
+    existing = requested = os.path.abspath(path)
+    while not os.path.exists(existing) and existing != os.sep:
+        existing = os.path.dirname(existing)
+    owner, user = os.stat(existing).st_uid, os.geteuid()
     if owner == user:
         return text
     what = "it" if existing == requested else existing
     return f"{text}: {what} belongs to {_name(owner)}, and this process runs as {_name(user)}"
-
-
-def _can_stat(path: Path) -> bool:
-    try:
-        path.stat()
-    except OSError:
-        return path == path.parent
-    return True
 
 
 def _name(user: int) -> str:
@@ -78,20 +67,22 @@ def holder_of_port(port: int) -> str:
     """Return the process that listens on a TCP port, in the same form as `holder_of_lock`."""
     rows = [row for table in ("net/tcp", "net/tcp6") for row in _rows(table) if row[3] == _LISTENING]
     sockets = {f"socket:[{row[9]}]" for row in rows if int(row[1].rpartition(":")[2], 16) == port}
-    for process in _PROC.glob("[0-9]*") if sockets else ():
+    for process in filter(str.isdigit, os.listdir("/proc")) if sockets else ():
         with suppress(OSError):  # the process has exited, or belongs to another user
-            if any(os.readlink(file) in sockets for file in (process / "fd").iterdir()):
-                return _shown(process.name)
+            if any(os.readlink(f"/proc/{process}/fd/{fd}") in sockets for fd in os.listdir(f"/proc/{process}/fd")):
+                return _shown(process)
     return UNKNOWN
 
 
-def _rows(table: str) -> Iterator[list[str]]:
-    with suppress(OSError):
-        yield from (row.split() for row in (_PROC / table).read_text().splitlines())
+def _rows(table: str) -> list[list[str]]:
+    with suppress(OSError), open(f"/proc/{table}") as file:
+        return [row.split() for row in file]
+    return []
 
 
 def _shown(process: str) -> str:
     try:
-        return f"process {process} ({(_PROC / process / 'comm').read_text().strip()})"
+        with open(f"/proc/{process}/comm") as file:
+            return f"process {process} ({file.read().strip()})"
     except OSError:  # for example, if the process is in another container
         return UNKNOWN

@@ -5,7 +5,7 @@ import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
-from typing import BinaryIO
+from io import BufferedWriter
 
 from madkv.client.core.detours import FROM_HERE
 from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
@@ -19,7 +19,7 @@ OUTPUT_CLOSED = 141
 CHUNK_BYTES = 1 << 18
 
 
-def command(work: Callable[[Namespace, BinaryIO], int]) -> Callable[[Namespace], int]:
+def command(work: Callable[[Namespace, BufferedWriter], int]) -> Callable[[Namespace], int]:
     """Give a command its stdout, and turn its errors into a message and an exit status."""
 
     @wraps(work)

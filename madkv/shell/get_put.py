@@ -1,10 +1,11 @@
 """`madkv get` and `madkv put`. Scripts run them in loops, so they do without the imports of a BlockingClient."""
 
+from __future__ import annotations
+
 import time
 from argparse import Namespace
 from collections.abc import Callable
 from contextlib import closing
-from typing import BinaryIO, TypeVar
 
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
@@ -19,7 +20,11 @@ from madkv.shell.commands import DONE, UNMET, command, missing, notice, stdin_ch
 from madkv.shell.words import show, show_text
 from madkv.wire.writes import PUT
 
-T = TypeVar("T")
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # `madkv get` starts faster without these imports
+    from typing import BinaryIO, TypeVar
+
+    T = TypeVar("T")
 
 
 def _call(options: Namespace, call: Callable[[FastPath], T]) -> T:

@@ -343,10 +343,12 @@ def test_an_export_sorts_the_interleaved_ranges_of_partitions(madkv: Script, tmp
         assert madkv("export", "--address", cluster.address) == Done(0, lines)
 
 
-def test_a_command_for_keys_starts_without_attrs(store: BlockingClient) -> None:
-    script = "import sys, madkv.cli; print(madkv.cli.main(['get', 'k']), 'attrs' in sys.modules)"
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, cwd=ROOT, check=True)
-    assert done.stdout == "1 False\n"
+def test_a_get_starts_without_slow_imports(store: BlockingClient) -> None:
+    script = "import sys, madkv.cli; print(madkv.cli.main(['get', 'k']), *sys.modules)"
+    done = subprocess.run([sys.executable, "-S", "-c", script], capture_output=True, text=True, cwd=ROOT, check=True)
+    status, *modules = done.stdout.split()
+    assert status == "1"
+    assert not {"attrs", "pathlib", "shutil", "typing"}.intersection(modules)
 
 
 @pytest.mark.gate
