@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import threading
 from typing import Any
 
 from madkv.client.io.cipher import Cipher, names_of
@@ -13,6 +14,15 @@ from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
 from madkv.model.addresses import Address, show_address
 from madkv.tls import NO_TLS, TLSFiles, replacement_test
 from madkv.wire.pending_calls import Caller
+
+
+class _PerThread(threading.local):
+    def __init__(self) -> None:
+        self.buffer = memoryview(bytearray(READ_BYTES))
+        """The read buffer of all connections in this thread. Each read is copied out of it before the next."""
+
+
+_per_thread = _PerThread()
 
 
 class CallLost(ConnectionError):
@@ -40,7 +50,6 @@ class AsyncConnection(asyncio.BufferedProtocol, Caller):
         self._now = loop.time
         self._later = lambda seconds, do: loop.call_later(seconds, do).cancel
         self.waiter, self.succeed, self.fail = loop.create_future, succeed, fail
-        self._buffer = memoryview(bytearray(READ_BYTES))
         self._why_closed: str | ProtocolError = ""
         self._is_lost = loop.create_future()
 
@@ -72,11 +81,11 @@ class AsyncConnection(asyncio.BufferedProtocol, Caller):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the read buffer. Without one, asyncio would allocate 256 KiB for each read."""
-        return self._buffer
+        return _per_thread.buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Handle the bytes of one read."""
-        self.data_received(self._buffer[:nbytes].tobytes())
+        self.data_received(_per_thread.buffer[:nbytes].tobytes())
 
     def data_received(self, data: bytes) -> None:
         """Dispatch the responses in this data."""
