@@ -10,13 +10,15 @@ from io import BufferedWriter
 from madkv.client.core.detours import FROM_HERE
 from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
 from madkv.host.console import fail, tell
-from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED
 from madkv.shell.words import show
 
 DONE, UNMET, REFUSED, UNREACHABLE, OUTCOME_UNKNOWN = range(5)
 OUTPUT_CLOSED = 141
 """The status of a program that SIGPIPE has killed."""
 CHUNK_BYTES = 1 << 18
+CANONICAL_BYTES_MAX = 4095
+"""In canonical mode, a terminal silently drops the rest of a longer line."""
+TRUNCATED = "the terminal has truncated a long line; use `madkv put KEY < FILE`"
 
 
 def command(work: Callable[[Namespace, BufferedWriter], int]) -> Callable[[Namespace], int]:

@@ -12,9 +12,6 @@ from collections.abc import Iterator
 
 HISTORY = "~/.madkv_history"
 HISTORY_LINES = 1000
-CANONICAL_BYTES_MAX = 4095
-"""In canonical mode, a terminal silently drops the rest of a longer line."""
-TRUNCATED = "the terminal has truncated a long line; use `madkv put KEY < FILE`"
 
 
 def is_pasting() -> bool:
@@ -55,7 +52,7 @@ def _noncanonical() -> Iterator[None]:
     """Stay out of canonical mode between two prompts too, since a long line may be pasted then."""
     if sys.platform == "win32":
         raise NotImplementedError
-    import termios  # the commands for keys import this module, also on Windows
+    import termios  # `madkv watch` imports this module, also on Windows
     import tty
 
     before, settings = termios.tcgetattr(sys.stdin), termios.tcgetattr(sys.stdin)

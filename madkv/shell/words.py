@@ -16,8 +16,9 @@ WORDS_MAX = 100_000
 """More than the keys that one call can read."""
 
 _DOUBLE_QUOTED = r'"((?:[^"\\]|\\.)*+)"'
-_WORD = re.compile(rf"'([^']*)'|{_DOUBLE_QUOTED}|([^{SEPARATORS}]+)", re.DOTALL)
-_POSIX_PART = re.compile(rf"""'([^']*)'|{_DOUBLE_QUOTED}|\\(.)|([^{SEPARATORS}'"\\]+)|([{SEPARATORS}]+)|.""", re.DOTALL)
+# `re` compiles these two on first use. `madkv get` imports this module, but does not need them.
+_WORD = rf"(?s)'([^']*)'|{_DOUBLE_QUOTED}|([^{SEPARATORS}]+)"
+_POSIX_PART = rf"""(?s)'([^']*)'|{_DOUBLE_QUOTED}|\\(.)|([^{SEPARATORS}'"\\]+)|([{SEPARATORS}]+)|."""
 _ESCAPE = re.compile(r'\\([\\"])')
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 """Control characters, and the line and paragraph separators, at which some programs split lines."""
@@ -34,7 +35,7 @@ def read_arguments(line: str, fits: Callable[[list[bytes]], bool], *, is_script:
     reading does not fit, the rules of a POSIX shell apply, as in scripts that use `shlex.quote` or `printf %q`.
     Raises ValueError if the quotes are invalid, and InvalidArgument if the writer may have meant the other reading.
     """
-    if is_script and any(word[0].startswith("$'") for word in _WORD.finditer(line)):
+    if is_script and any(word[0].startswith("$'") for word in re.finditer(_WORD, line)):
         raise InvalidArgument("Bash's $'...' is not understood: store such text with `madkv put` or `madkv import`")
     try:
         posix = _limited(_posix_words(line.rstrip()))
@@ -66,7 +67,7 @@ def _may_be_pasted(line: str) -> bool:
     """
     return any(
         part[2] not in (None, "'") or (part[4] and line.startswith("'", part.end()))
-        for part in _POSIX_PART.finditer(line)
+        for part in re.finditer(_POSIX_PART, line)
     )
 
 
@@ -79,7 +80,7 @@ def _limited(words: Iterator[str]) -> list[bytes]:
 
 def _literal_words(line: str) -> Iterator[str]:
     """Only a quote at the start of a word is special. Between double quotes, a backslash escapes itself and a quote."""
-    for match in _WORD.finditer(line):
+    for match in re.finditer(_WORD, line):
         single, double, bare = match.groups()
         if bare and bare[0] in "'\"":
             raise ValueError("No closing quotation")
@@ -95,7 +96,7 @@ def _literal_words(line: str) -> Iterator[str]:
 def _posix_words(line: str) -> Iterator[str]:
     """Like `shlex.split`, which takes quadratic time for a long word."""
     word = None
-    for match in _POSIX_PART.finditer(line):
+    for match in re.finditer(_POSIX_PART, line):
         single, double, escaped, bare, separator = match.groups()
         if match.lastindex is None:
             raise ValueError("a quote or an escape is incomplete")
