@@ -22,12 +22,16 @@ def rewritten_pages(txn: Any, table: Any, changes: Table) -> Iterator[float]:
     keys = sorted(changes)
     # A cursor reads the first page of each long value that it passes, so such pages count too.
     page_records = max(1, stat["entries"] // (stat["leaf_pages"] + stat["overflow_pages"]))
-    places = range(0, len(keys) - 1, -(-len(keys) // SAMPLES))
+    # The first key is no fair sample: it is often a lone one, far from a run of thousands.
+    stride = -(-len(keys) // SAMPLES)
+    places = range(stride // 2, len(keys) - 1, stride)
     pages_left = stat["leaf_pages"]
     for at in places:
         with txn.cursor(db=table) as cursor:
             following = cursor.iternext(values=False) if cursor.set_range(keys[at]) else ()
             records = len(list(islice(takewhile(keys[at + 1].__gt__, following), page_records)))
+        if records == 1 and changes[keys[at]] is changes[keys[at + 1]] is None and not stat["overflow_pages"]:
+            continue  # A range delete frees its pages instead of rewriting them.
         pages = min(pages_left, len(keys) * records / len(places) / page_records)
         pages_left -= pages
         yield pages
