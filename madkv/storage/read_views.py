@@ -16,7 +16,7 @@ A view that cannot go on raises Busy at its next step. It never makes a write fa
 import errno
 import threading
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import chain
 from typing import Any
@@ -48,7 +48,7 @@ FIRST_STEP_BYTES = 4 * KIB
 """A walk begins with a small step, because a snapshot takes it on the reactor thread."""
 STEP_BYTES = 128 * KIB
 
-Changes = list[tuple[bytes, bytes | None]]
+Changes = Collection[tuple[bytes, bytes | None]]
 
 
 @attrs.define(eq=False)

@@ -78,4 +78,4 @@ def change_value(root):
     with active_table(data_of(root).parent, "pairs", write=True) as (txn, handle, table_sum):
         new = seal(KEY, b"1")
         old = txn.replace(KEY, new, db=handle)
-        table_sum.add(txn, table_sum.get(txn), [(KEY, summand(new) - summand(old))])
+        table_sum.add(txn, table_sum.get(txn), {KEY: summand(new) - summand(old)})
