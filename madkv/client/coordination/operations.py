@@ -86,11 +86,11 @@ async def _all_finished(writes: list[Write], *, has_written: bool) -> None:
     """Wait for all writes, even if some fail, so that none takes effect after the call. Raises the first error."""
     errors: list[MadKVError] = []
     try:
-        for write in writes:
+        for write in reversed(writes):  # Twisted would resume this coroutine for each outcome that arrives in order.
             try:
                 await write.waiter
             except MadKVError as error:
-                errors.append(error)
+                errors.insert(0, error)
         has_written |= len(errors) < len(writes) or any(isinstance(each, OutcomeUnknown) for each in errors)
         if errors and has_written and isinstance(errors[0], _NOT_EXECUTED):
             raise type(errors[0])(f"{errors[0]}; other pairs may have been written")
