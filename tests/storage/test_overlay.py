@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from madkv.storage.batch import Table
-from madkv.storage.overlay import PAIR_OVERHEAD_BYTES, TOMBSTONE_RUN, Changed, OverlaidPairs, OverlayReadView, Walk
+from madkv.storage.overlay import PAIR_OVERHEAD_BYTES, TOMBSTONE_RUN, Changed, OverlaidPairs, OverlayReadView, Run, Walk
 
 KEYS = st.sampled_from([b"a", b"b", b"ba", b"c", b"d"])
 BOUNDS = KEYS | st.sampled_from([b"", b"bb", b"\xff"])
@@ -36,6 +36,10 @@ class DictStore:
             if start <= key and (before is None or key < before):
                 self.walked += 1
                 yield key, None if any(key in each for each in changed) else self.held[key]
+
+    def run(self, start: bytes, before: bytes | None, count: int) -> Run:
+        keys = [key for key in sorted(self.held) if start <= key and (before is None or key < before)][:count]
+        return keys, [self.held[key] for key in keys]
 
     def open_pairs(self, start: bytes) -> Any:
         return iter(sorted(self.held.items())), lambda: None
@@ -76,6 +80,26 @@ def test_a_scan_sees_all_three_layers() -> None:
     assert list(applied.pairs(b"a", b"d")) == [(b"a", b"1"), (b"b", b"2")]
     applied.put(b"a", b"3")
     assert list(applied.pairs(b"a")) == [(b"a", b"3"), (b"b", b"2"), (b"d", b"1")]
+
+
+def test_a_range_delete_looks_up_no_key_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = DictStore()
+    store.held = {b"%03d" % number: b"" for number in range(500)}
+    applied = OverlaidPairs(store)
+    assert list(applied.pairs()) == list(store.held.items())
+    monkeypatch.delattr(DictStore, "exists")
+    assert all(map(applied.delete, store.held))
+    assert not any(map(applied.delete, store.held))
+
+
+def test_a_key_that_was_read_before_a_snapshot_may_be_gone() -> None:
+    store = DictStore()
+    store.held = {b"a": b""}
+    applied = OverlaidPairs(store)
+    assert list(applied.pairs()) == [(b"a", b"")]
+    store.held = {}
+    applied.forget()
+    assert not applied.delete(b"a")
 
 
 def test_short_lived_keys_leave_no_tombstones() -> None:
