@@ -37,6 +37,12 @@ def _add_change(commands: Commands, name: str, handler: str, summary: str, detai
     return command
 
 
+def _add_certificates(command: argparse.ArgumentParser, effect: str) -> None:
+    command.add_argument(
+        "--cert", type=Path, action="append", default=[], metavar="FILE", help=f"{effect}; may be repeated"
+    )
+
+
 def _allow(commands: Commands) -> argparse.ArgumentParser:
     command = _add_change(
         commands,
@@ -46,14 +52,7 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
         "A change closes its sessions, and its clients open new ones. A declared program is refused.",
     )
     add_prefixes(command)
-    command.add_argument(
-        "--cert",
-        type=Path,
-        action="append",
-        default=[],
-        metavar="FILE",
-        help="also accept this certificate, which the program got without an invitation; may be repeated",
-    )
+    _add_certificates(command, "also accept this certificate, which the program got without an invitation")
     return command
 
 
@@ -75,14 +74,7 @@ def _revoke(commands: Commands) -> argparse.ArgumentParser:
         metavar="HASH",
         help="revoke only the certificate with this hash, from `madkv access --json`; may be repeated",
     )
-    command.add_argument(
-        "--cert",
-        type=Path,
-        action="append",
-        default=[],
-        metavar="FILE",
-        help="revoke only this certificate; may be repeated",
-    )
+    _add_certificates(command, "revoke only this certificate")
     return command
 
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from madkv.cli.options import Commands, add_command, add_store
+from madkv.cli.options import Commands, add_command, add_logging, add_store
 from madkv.gateway.limits import TIMEOUT_SECONDS
 
 
@@ -50,14 +50,7 @@ def add_commands(commands: Commands) -> None:
         metavar="SECONDS",
         help="how long a command waits for the store; keep it below your Redis clients' timeout; default: %(default)s",
     )
-    command.add_argument(
-        "--log-level",
-        choices=("debug", "info", "warn", "error", "critical"),
-        help="the minimum level logged on stderr; default: warn",
-    )
-    command.add_argument(
-        "--log-format", choices=("text", "json"), default="text", help="the log's format; default: %(default)s"
-    )
+    add_logging(command, "the minimum level logged on stderr; default: warn")
     command.add_argument(
         "--http",
         metavar="[HOST:]PORT",

@@ -122,6 +122,14 @@ def add_tls(command: argparse.ArgumentParser, *, is_operator: bool) -> None:
         command.add_argument(f"--{option}", metavar="FILE", help=f"PEM file with {what}; default: ${variable}")
 
 
+def add_logging(command: argparse.ArgumentParser, level_help: str) -> None:
+    """Add `--log-level` and `--log-format`."""
+    command.add_argument("--log-level", choices=("debug", "info", "warn", "error", "critical"), help=level_help)
+    command.add_argument(
+        "--log-format", choices=("text", "json"), default="text", help="the log's format; default: %(default)s"
+    )
+
+
 def _normalise(addresses: str) -> str:
     """Rewrite a list to HOST:PORT,HOST:PORT. An invalid list is returned unchanged, for the command to report."""
     if isinstance(addresses, Default):
