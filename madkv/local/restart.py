@@ -1,7 +1,7 @@
 """A rolling restart of a local cluster, while clients keep using it."""
 
 import time
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from madkv.errors import MadKVError
@@ -20,9 +20,8 @@ def restart_all(
     say: Say,
     restarted: Restarted = lambda node, began, ended: None,
     held: Callable[[], AbstractContextManager[None]] = nullcontext,
-    only: Container[NodeId] | None = None,
 ) -> None:
-    """Restart every node, or just the nodes in `only`, without failing any client call.
+    """Restart every node without failing any client call.
 
     Each group's leader is restarted last, after transferring its leadership.
 
@@ -33,7 +32,7 @@ def restart_all(
     for group in cluster.shape.groups:
         nodes = cluster.shape.nodes(group)
         done: list[NodeId] = []
-        while left := [node for node in nodes if node not in done and (only is None or node in only)]:
+        while left := [node for node in nodes if node not in done]:
             cluster.wait_until_caught_up(*nodes)
             leader = cluster.leader(group)
             node = next((each for each in left if each != leader), left[0])
