@@ -80,6 +80,8 @@ def check_watch(request: WatchRange, rights: Rights) -> None:
     such a watch, it is enough that the program may read the first and the last key. The response omits the changes of
     any keys in between that it may not read.
     """
+    if rights.is_unlimited:
+        return
     start, before = request.start, request.before
     spans_keys = before is not None and before.endswith(b"\0") and before[:-1].startswith(rights.read)
     if request.seconds or not (spans_keys and start.startswith(rights.read)):

@@ -11,6 +11,7 @@ wakes all watches.
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from hashlib import blake2b
 from math import inf
 from typing import Protocol, TypeVar
@@ -42,9 +43,11 @@ IN_USE_SECONDS = 30.0
 shorter intervals, so it keeps the history in use.
 """
 JITTER_STEPS = 16
-"""The number of distinct timeouts over which simultaneous watches are spread. They range from 3/4 of the requested time
-to all of it.
+"""The number of distinct timeouts over which simultaneous watches are spread. They range from about 3/4 of the
+requested time to all of it.
 """
+TICKS_PER_SECOND = 16
+"""Timeouts are rounded down to a tick, and those of one tick share a timer."""
 BLOCK_RANGES_MAX = 64
 """The number of ranges in one block of the index."""
 
@@ -60,16 +63,17 @@ class ReadFilter(Protocol):
 class Waiting:
     """A watch that is waiting for a change."""
 
-    __slots__ = ("owner", "range", "ready", "request", "tag", "timer")
+    __slots__ = ("owner", "range", "ready", "request", "tag", "tick")
 
     def __init__(
-        self, request: WatchRange, owner: object, tag: bytes, ready: Callable[[bool], None], timer: IDelayedCall
+        self, request: WatchRange, owner: object, tag: bytes, ready: Callable[[bool], None], tick: int
     ) -> None:
         self.request = request
         self.owner = owner
         self.tag = tag
         self.ready = ready
-        self.timer = timer
+        self.tick = tick
+        """When it times out."""
         self.range = request.start, NO_END if request.before is None else request.before
 
 
@@ -87,6 +91,7 @@ class Waits:
         self._ends: list[bytes] = [b""]
         self._blocks: list[dict[Range, dict[Waiting, None]]] = [{}]
         self.by_owner: dict[object, dict[Waiting, None]] = {}
+        self.by_tick: dict[int, dict[Waiting, None]] = {}
         self.by_tag: dict[tuple[object, bytes], Waiting] = {}
         self.count = 0
 
@@ -102,16 +107,16 @@ class Waits:
             self._blocks.insert(at + 1, {each: block.pop(each) for each in later})
             self._ends[at : at + 1] = _end_of(block), _end_of(later)
         self.by_owner.setdefault(waiting.owner, {})[waiting] = None
+        self.by_tick.setdefault(waiting.tick, {})[waiting] = None
         self.by_tag[waiting.owner, waiting.tag] = waiting
         self.count += 1
 
     def remove(self, waiting: Waiting) -> None:
-        """Remove a watch and cancel its timer."""
-        if waiting.timer.active():
-            waiting.timer.cancel()
+        """Remove a watch."""
         self.count -= 1
         self.by_tag.pop((waiting.owner, waiting.tag), None)  # a faulty client may use a tag twice
         _discard(self.by_owner, waiting.owner, waiting)
+        _discard(self.by_tick, waiting.tick, waiting)
         at = bisect_right(self._firsts, waiting.range) - 1
         _discard(self._blocks[at], waiting.range, waiting)
         if at and len(self._blocks[at - 1]) + len(self._blocks[at]) <= BLOCK_RANGES_MAX // 2:
@@ -169,6 +174,7 @@ class Watches:
         self._mark = b""
         self._used_at = -inf
         self._waits = Waits()
+        self._timers: dict[int, IDelayedCall] = {}  # by tick
         self._started = 0
         self._ready: RoundRobin[Waiting] = RoundRobin()  # to be answered in upcoming reactor iterations
         self._is_due = False  # whether `_answer_ready` is scheduled
@@ -206,10 +212,22 @@ class Watches:
             raise TooManyWatches(f"this partition has {WATCHES_MAX:,} waiting watches, which is the limit")
         request.keys = None  # only a watch that does not wait uses them, and they may take a megabyte
         self._started += 1
+        now = self._clock.seconds()
         seconds = request.seconds * (1 - self._started % JITTER_STEPS / JITTER_STEPS / 4)
-        timer = self._clock.callLater(seconds, lambda: self._timed_out(waiting))
-        waiting = Waiting(request, owner, tag, ready, timer)
-        waits.add(waiting)
+        tick = int((now + seconds) * TICKS_PER_SECOND)
+        if tick not in self._timers:
+            self._timers[tick] = self._clock.callLater(tick / TICKS_PER_SECOND - now, partial(self._on_tick, tick))
+        waits.add(Waiting(request, owner, tag, ready, tick))
+
+    def _on_tick(self, tick: int) -> None:
+        for waiting in list(self._waits.by_tick[tick]):
+            if waiting in self._waits.by_tick.get(tick, ()):  # a response may have closed its connection
+                self._timed_out(waiting)
+
+    def _remove(self, waiting: Waiting) -> None:
+        self._waits.remove(waiting)
+        if waiting.tick not in self._waits.by_tick and (timer := self._timers.pop(waiting.tick)).active():
+            timer.cancel()
 
     def cancel(self, owner: object, tag: bytes) -> None:
         """Answer a watch now, as on a timeout, if it is still waiting."""
@@ -240,18 +258,19 @@ class Watches:
         if changed is None:
             self.wake_all()
             return
+        position = None
         for key, _ in changed:
             for waiting in waits.of(key):
-                waiting.request.after = self._position(self._fsm.last_applied - 1)
+                waiting.request.after = position = position or self._position(self._fsm.last_applied - 1)
                 self._wake(waiting)
 
     def _timed_out(self, waiting: Waiting) -> None:
         waiting.request.after = self._position(self._fsm.last_applied)
-        self._waits.remove(waiting)
+        self._remove(waiting)
         waiting.ready(True)
 
     def _wake(self, waiting: Waiting) -> None:
-        self._waits.remove(waiting)
+        self._remove(waiting)
         self._ready.add(waiting.owner, waiting)
         self._answer_soon()
 
@@ -278,7 +297,7 @@ class Watches:
     def close_all_of(self, owner: object) -> None:
         """Drop the watches of a closed connection."""
         for waiting in list(self._waits.by_owner.get(owner, ())):
-            self._waits.remove(waiting)
+            self._remove(waiting)
 
     # --- Responses ----------------------------------------------------------------------------------------------------
 

@@ -1,10 +1,15 @@
 """The in-memory history of a group's recent changes, in log order, which each replica keeps for watchers. No I/O."""
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
+from operator import itemgetter
 
 from madkv.limits import CHANGE_OVERHEAD_BYTES, CHANGES_BYTES_MAX, CHANGES_RESPONSE_BYTES_MAX, CHANGES_SCANNED_MAX
 from madkv.state.listeners import Listeners
 from madkv.wire.changes import OVERHEAD_BYTES, Change, Entry
+
+SCANNED_ENTRY_CHANGES_MAX = 16
+"""A larger entry is sorted for lookups, because it may wake a watch for each of its keys."""
+_KEY = itemgetter(0)
 
 
 class WatchHistory:
@@ -20,6 +25,7 @@ class WatchHistory:
         self._changed: list[list[Change]] = []
         self._sizes: list[int] = []
         self._first = 0
+        self._sorted: dict[int, list[Change]] = {}  # by log index; built on first use
         self.bytes_max = CHANGES_BYTES_MAX
         self.scanned_max = CHANGES_SCANNED_MAX
         """The maximum number of changes scanned for one response, unless a single entry has more."""
@@ -53,7 +59,7 @@ class WatchHistory:
 
     def _forget_all(self, horizon: int) -> None:
         self.horizon = horizon
-        self._indexes, self._changed, self._sizes = [], [], []
+        self._indexes, self._changed, self._sizes, self._sorted = [], [], [], {}
         self._first = self.count = self.size_bytes = 0
 
     def after(self, index: int, start: bytes, before: bytes | None, bytes_max: int) -> tuple[list[Entry], int | None]:
@@ -68,10 +74,8 @@ class WatchHistory:
         while at < len(self._indexes):
             if size >= bytes_max or scanned >= self.scanned_max:
                 return found, self._indexes[at - 1]
-            changed = self._changed[at]
-            scanned += len(changed)
-            wanted = [each for each in changed if start <= each[0] and (before is None or each[0] < before)]
-            if wanted:
+            scanned += len(self._changed[at])
+            if wanted := self._within(at, start, before):
                 size += sum(OVERHEAD_BYTES + len(key) + len(value or b"") for key, value in wanted)
                 if found and size > CHANGES_RESPONSE_BYTES_MAX:
                     return found, self._indexes[at - 1]
@@ -79,12 +83,24 @@ class WatchHistory:
             at += 1
         return found, None
 
+    def _within(self, at: int, start: bytes, before: bytes | None) -> list[Change]:
+        """Return an entry's changes to a range, in the order in which they took effect."""
+        changed, index = self._changed[at], self._indexes[at]
+        if len(changed) > SCANNED_ENTRY_CHANGES_MAX and before is not None:
+            if (by_key := self._sorted.get(index)) is None:
+                by_key = self._sorted[index] = sorted(changed, key=_KEY)
+            first = bisect_left(by_key, start, key=_KEY)
+            if (end := bisect_left(by_key, before, first, key=_KEY)) - first <= 1:
+                return by_key[first:end]
+        return [each for each in changed if start <= each[0] and (before is None or each[0] < before)]
+
     def _evict_oldest(self) -> None:
         while self.size_bytes > self.bytes_max:
             self.size_bytes -= self._sizes[self._first]
             self.horizon = self._indexes[self._first]
             self.count -= len(self._changed[self._first])
             self._changed[self._first] = []
+            self._sorted.pop(self.horizon, None)
             self._first += 1
         if self._first > len(self._indexes) // 2:
             for each in (self._indexes, self._changed, self._sizes):

@@ -13,8 +13,18 @@ from madkv.errors import Abandoned, Busy, LockTaken, Rejected
 from madkv.limits import CALLS_PER_CONNECTION_MAX
 from madkv.server import watches
 from tests.client.any_client import Watcher
-from tests.client.cluster_in_process import FACES, ClientOf, Cluster, failure_of, network, result_of, run_program
+from tests.client.cluster_in_process import (
+    FACES,
+    IN_FLIGHT,
+    ClientOf,
+    Cluster,
+    failure_of,
+    network,
+    result_of,
+    run_program,
+)
 from tests.client.programs import connections_to
+from tests.client.test_cancelled_watches import cancel, patient_cluster, until_waiting
 from tests.processes import ServerProcess
 from tests.waiting import wait_in_reactor
 
@@ -23,12 +33,30 @@ from tests.waiting import wait_in_reactor
 async def test_more_watches_wait_than_a_connection_has_calls_in_flight() -> None:
     count = CALLS_PER_CONNECTION_MAX + 10
     async with Cluster([b""], [0]) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
-        watchers = [Watcher(store, key=b"key") for _ in range(count)]
+        watchers = [Watcher(store, b"key", b"key%d" % number) for number in range(count)]
         await gatherResults([watcher.next() for watcher in watchers])
         waits = gatherResults([watcher.next() for watcher in watchers])
         await wait_in_reactor(network, lambda: cluster.groups[0].watches.waiting == count)
         await store.put(b"key", b"1")
         assert await waits == [(b"key", b"1")] * count
+
+
+@IN_FLIGHT
+@pytest_twisted.ensureDeferred
+async def test_equal_watches_share_a_long_poll_until_the_last_one_leaves(face: str) -> None:
+    async with patient_cluster() as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        watchers = [Watcher(store, key=b"a") for _ in range(3)]
+        await gatherResults([watcher.next() for watcher in watchers])
+        leaving, *staying = [watcher.next() for watcher in watchers]
+        await until_waiting(cluster, 1, 0, 0)
+        await cancel(leaving)
+        await store.put(b"a", b"1")
+        assert [*await gatherResults(staying), await watchers[0].next()] == [(b"a", b"1")] * 3
+        waits = [watcher.next() for watcher in watchers]
+        await until_waiting(cluster, 1, 0, 0)
+        for wait in waits:
+            await cancel(wait)
+        await until_waiting(cluster, 0, 0, 0)
 
 
 @FACES
@@ -39,7 +67,7 @@ async def test_a_watch_beyond_the_limit_fails_and_loses_no_change(
 ) -> None:
     monkeypatch.setattr(watches, limit, 1)
     async with Cluster([b""], [0]) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
-        admitted, refused = Watcher(store), Watcher(store)
+        admitted, refused = Watcher(store), Watcher(store, key=b"a")
         assert (await admitted.next()).is_start and (await refused.next()).is_start
         wait = admitted.next()
         await wait_in_reactor(network, lambda: cluster.groups[0].watches.waiting)

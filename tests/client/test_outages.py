@@ -16,7 +16,6 @@ from twisted.internet.threads import deferToThread
 from madkv.client.blocking import BlockingClient
 from madkv.client.core import retry
 from madkv.wire import codec
-from madkv.wire.changes import WatchRange
 from madkv.wire.pending_calls import Caller
 from tests.client.cluster_in_process import (
     FACES,
@@ -327,9 +326,9 @@ def test_a_long_poll_is_overdue_after_its_own_wait(seconds: int, follows_a_longe
     clock = Clock()
     connection = SilentServer(clock, try_seconds=1.5)
     if follows_a_longer_one:
-        connection.post(codec.WATCH, WatchRange(b"a", None, b"position", 10).request(), lambda _: None)
+        connection.register(codec.WATCH, b"", lambda _: None, 10)
         connection.received(codec.answer(b"1", b""))
-    connection.post(codec.WATCH, WatchRange(b"a", None, b"position", seconds).request(), lambda _: None)
+    connection.register(codec.WATCH, b"", lambda _: None, seconds)
     clock.advance(seconds + 1.4)
     assert connection.open
     clock.advance(0.2)

@@ -58,7 +58,7 @@ class Pair:
 
     def resume(self) -> bytes | None:
         waiter = self.loop.waiter()
-        self.connection.resume(codec.GET, lambda *answer: self.connection.answer(waiter, codec.GET, *answer))
+        self.connection.resume(lambda *answer: self.connection.answer(waiter, codec.GET, *answer))
         return codec.take_value(self.loop.wait(waiter))
 
 

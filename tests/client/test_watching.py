@@ -138,7 +138,7 @@ async def test_a_watch_restarts_when_its_range_moves_to_another_group(face: str)
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_invalid_and_unsupported_watches_fail(face: str) -> None:
+async def test_invalid_and_unsupported_watches_fail(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes a server that does not support the Watch command."""
     async with Cluster([b""], [0]) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         for arguments, words in (
@@ -152,8 +152,20 @@ async def test_invalid_and_unsupported_watches_fail(face: str) -> None:
             Watcher(store, key=b"a", prefix=b"a")
         for server in cluster.groups[0].servers:
             server.factory.buildProtocol = old_server(server.factory.buildProtocol)
+        monkeypatch.setattr(watches, "_POSITIONED", b"")
         error = await failure_of(Watcher(store).next())
         assert isinstance(error, Rejected) and "without this call: upgrade it" in str(error)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_watch_works_on_a_server_whose_pages_have_no_position(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "_POSITIONED", b"")  # which a server of 0.11.0 ignores
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        await store.put(b"a", b"1")
+        watcher = Watcher(store)
+        assert (await watcher.next()).is_start and await watcher.next() == (b"a", b"1")
+        await store.put(b"a", b"2")
+        assert await watcher.next() == (b"a", b"2")
 
 
 def old_server(build: Callable[[Any], Any]) -> Callable[[Any], Any]:

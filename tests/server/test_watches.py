@@ -275,7 +275,7 @@ keys = st.lists(st.sampled_from([0, 1, 47, 48, 254, 255]), max_size=4).map(bytes
 
 
 def waiting_for(start: bytes, before: bytes | None) -> Waiting:
-    return Waiting(WatchRange(start, before), None, b"", lambda is_unchanged: None, Clock().callLater(1, lambda: None))
+    return Waiting(WatchRange(start, before), None, b"", lambda is_unchanged: None, 0)
 
 
 @pytest.mark.gate

@@ -1,16 +1,19 @@
 """The history of changes that a replica keeps for watchers."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from madkv.limits import CHANGES_BYTES_MAX, CHANGES_RESPONSE_BYTES_MAX, CHANGES_SCANNED_MAX
 from madkv.state.operations import OpenSession, WriteBatch
 from madkv.state.state_machine import StateMachine
-from madkv.state.watch_history import WatchHistory
+from madkv.state.watch_history import SCANNED_ENTRY_CHANGES_MAX, WatchHistory
 from madkv.storage.memory import MemoryStore
 from madkv.wire.writes import DELETE, PUT, SWAP, Writes
 from tools.fixtures.writes import entry
 
 ALL = b"", None, 1 << 18
+KEYS = st.integers(0, 40).map(lambda number: b"%02d" % number)
 
 
 def test_the_state_machine_records_its_changes() -> None:
@@ -87,3 +90,12 @@ def test_a_response_scans_a_bounded_number_of_changes() -> None:
         changes.add(index, [(b"a", b"")])
     assert changes.after(0, b"b", None, 1 << 18) == ([], CHANGES_SCANNED_MAX)
     assert changes.after(CHANGES_SCANNED_MAX, b"b", None, 1 << 18) == ([], None)
+
+
+@given(st.lists(KEYS, min_size=SCANNED_ENTRY_CHANGES_MAX + 1, max_size=60), KEYS, KEYS)
+def test_a_large_entry_yields_the_changes_of_a_range_in_their_order(keys, start, before) -> None:
+    changed = [(key, b"%d" % number) for number, key in enumerate(keys)]
+    changes = WatchHistory()
+    changes.add(1, changed)
+    wanted = [(key, value) for key, value in changed if start <= key < before]
+    assert changes.after(0, start, before, 1 << 18) == ([(1, wanted)] if wanted else [], None)

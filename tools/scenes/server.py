@@ -100,11 +100,11 @@ def watch_begins(sandbox: Sandbox) -> None:
 
 
 def pairs_are_read(sandbox: Sandbox) -> None:
-    """A client starts a watch, and a value is written. The client then reads the existing pairs and the changes."""
+    """A client starts a watch, and a value is written between two of its pages. The client then reads the changes."""
     server = Server(sandbox)
-    watch = GroupWatch(0, b"", None, [(b"", None)])
+    watch = GroupWatch(0, b"", None, [(b"", b"k"), (b"k", None)])
     reported = []
-    for call in range(3):
+    for call in range(4):
         command, fields = watch.request()
         found = watch.take(server.client.call(command, fields))
         assert found is not None
@@ -112,7 +112,7 @@ def pairs_are_read(sandbox: Sandbox) -> None:
         texts = [f"{(change.key or b'').decode()}={(change.value or b'').decode()}" for change in changes]
         sandbox.tell(f"asks for {command.decode()} and learns {', '.join(texts) or 'nothing new'}", Kind.CALL, "client")
         reported += changes
-        if call == 0:
+        if call == 1:
             server.put(1)
     if len(reported) != 1:
         raise GuaranteeViolated(COMPLETE, f"k was written once, but the client reports {len(reported)} changes.")

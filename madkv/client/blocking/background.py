@@ -369,13 +369,18 @@ class Waker:
             close_in_children(sock)
             sock.setblocking(False)
         self._waiting: deque[Callable[[], object]] = deque()
+        # A round lasts until the loop next empties the queue. Unlike a flag, these need no lock.
+        self._round, self._woken_round = 1, 0
         loop.files[self.socket.fileno()] = self
 
     def submit(self, do: Callable[[], object]) -> None:
         """Schedule a callback on the loop. Safe to call from any thread."""
         self._waiting.append(do)
+        if (this_round := self._round) == self._woken_round:
+            return  # One wake-up suffices, and each would pass the GIL to another thread.
         try:
             self._wake_socket.send(b"\0")
+            self._woken_round = this_round
         except OSError as error:  # a wake-up is already pending, or the loop has stopped
             if is_from_signal_handler(error):
                 raise
@@ -383,6 +388,7 @@ class Waker:
     def on_events(self, events: int) -> None:
         """Move the queued callbacks to the loop, where an error in one does not stop the others."""
         self.socket.recv(READ_BYTES)
+        self._round += 1
         while self._waiting:
             self._loop.soon(self._waiting.popleft())
 
