@@ -7,6 +7,9 @@ at the watch's position, even if the position came from another replica.
 A watch waits only on a leader that has applied the entry at its position. On a timeout, the response needs no read: it
 carries the position of the last applied entry, and applied entries are committed. An isolated leader steps down, which
 wakes all watches.
+
+The read needs no heartbeat round if the leader has applied an entry that it appended after the request arrived. A
+quorum has then acknowledged its term since the request, which is all that the round would prove.
 """
 
 from bisect import bisect_right
@@ -300,6 +303,18 @@ class Watches:
             self._remove(waiting)
 
     # --- Responses ----------------------------------------------------------------------------------------------------
+
+    @property
+    def log_end(self) -> tuple[int | None, int]:
+        """The term in which this replica leads, if any, and the index of its last entry."""
+        core = self._replica.core
+        return core.led_term, core.log.last_index
+
+    def needs_round(self, log_end: tuple[int | None, int], owner: object) -> bool:
+        """Return whether the read of a watch that arrived at `log_end` must wait for a heartbeat round."""
+        term, index = log_end
+        is_confirmed = term is not None and term == self._replica.core.led_term and index < self._fsm.last_applied
+        return not is_confirmed or owner in self._ready  # responses that share a round are sent in batches
 
     def first_key(self, request: WatchRange) -> bytes:
         """Return the first key in the range that this group owns, or the start of the range if it owns none."""

@@ -196,6 +196,23 @@ class WatchTest(SynchronousTestCase):
         (refusal,) = self.client.answers()
         self.assertEqual(refusal[b"_error_code"], b"NOT_LEADER")
 
+    def test_only_an_entry_that_follows_the_request_replaces_the_heartbeat_round(self) -> None:
+        """An earlier entry does not prove that this replica still led when the request arrived."""
+        position = self.begin()
+        with patch.object(type(self.replica), "read", autospec=True, side_effect=type(self.replica).read) as read:
+            self.send(position)
+            self.put(b"a")
+            self.clock.advance(0)
+            self.assertEqual((len(self.answer()[0]), read.call_count), (1, 0))
+            self.send(position)
+            self.assertEqual((len(self.answer()[0]), read.call_count), (1, 1))
+
+    def test_an_entry_of_another_term_does_not_replace_the_heartbeat_round(self) -> None:
+        term, index = self.factory.watches.log_end
+        self.put(b"a")
+        needs_round = [self.factory.watches.needs_round((each, index), None) for each in (term, term - 1, None)]
+        self.assertEqual(needs_round, [False, True, True])
+
     def own(self, epoch: int, *ranges: tuple[bytes, bytes]) -> None:
         owned = Ownership(epoch, tuple(KeyRange(*each) for each in ranges))
         self.replica.propose(AssignRanges(owned), lambda outcome: self.assertIsNone(outcome))
