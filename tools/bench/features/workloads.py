@@ -263,7 +263,7 @@ async def celery(trial: Trial, client: Any) -> float:
         for number in range(first, first + CELERY_TASKS):
             workers.send(number)
         while len(workers.runs()) < first + CELERY_TASKS:
-            await trial.runtime.sleep(0.02)
+            await trial.runtime.sleep(0.02)  # The workers report through a file, which must be polled.
 
     name = trial.prefix.decode().rstrip("/")
     with Workers(f"madkv://{trial.store.address}/{name}", trial.store.root / name, "--pool", "solo") as workers:
