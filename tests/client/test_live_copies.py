@@ -107,6 +107,22 @@ async def test_the_timeout_of_a_blocking_client_limits_only_the_start(monkeypatc
 
 
 @pytest_twisted.ensureDeferred
+async def test_a_copy_outlasts_the_timeout_of_a_twisted_client() -> None:
+    async with (
+        Cluster([b""], [0]) as cluster,
+        ClientOf("deferred", managers=cluster.managers_text, timeout=1.0) as store,
+    ):
+        copy, (server,) = await store.live_copy().start(), cluster.groups[0].servers
+        pairs = copy.pairs
+        await server.down()
+        for _ in range(2):  # well beyond the timeout
+            assert isinstance(await failure_of(store.get(b"a")), TimedOut)
+        server.up()
+        put(cluster.groups[0], b"a", b"1")
+        assert await copy.newer_than(pairs) == {b"a": b"1"}
+
+
+@pytest_twisted.ensureDeferred
 async def test_a_coroutine_that_waits_for_a_copy_is_not_garbage_collected() -> None:
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
         ended: Deferred[Any] = Deferred()
