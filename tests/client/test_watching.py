@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet import reactor
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.task import deferLater
 
 from madkv.client.aio import AsyncClient
@@ -278,6 +278,28 @@ async def test_a_timeout_does_not_end_a_long_wait_when_the_leader_changes() -> N
         await cluster.groups[0].move_lead(1)
         await store.put(b"a", b"1")
         assert await waiting == (b"a", b"1")
+
+
+@pytest.mark.parametrize("move", ["leader", "keys"])
+@pytest_twisted.ensureDeferred
+async def test_a_watch_whose_reader_always_leaves_before_the_response_follows_a_move(move: str) -> None:
+    async with (
+        Cluster([b"", b"m"], [0, 1], replicas=3) as cluster,
+        ClientOf("deferred", managers=cluster.managers_text) as store,
+    ):
+        watcher, found = Watcher(store, key=b"a"), []
+        assert (await watcher.next()).is_start
+        if move == "leader":
+            cluster.groups[0].leader = 1  # the connection stays open
+        else:
+            cluster.cut([b"", b"a", b"m"], [0, 1, 1])
+        await store.put(b"a", b"1")
+
+        def check() -> bool:
+            watcher.next().addCallbacks(found.append, lambda failure: failure.trap(CancelledError)).cancel()
+            return (b"a", b"1") in found
+
+        await wait_in_reactor(network, check, seconds=10)
 
 
 @pytest_twisted.ensureDeferred
