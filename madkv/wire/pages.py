@@ -7,6 +7,8 @@ from madkv.wire.boxes import Box, field
 
 BOUND_BYTES_MAX = KEY_BYTES_MAX + 1
 """A bound may be a key plus a zero byte, which is that key's immediate successor."""
+POSITIONED = field(b"positioned", b"True")
+"""Asks for the position from which Watch returns all later changes. A server of 0.11.0 ignores it."""
 
 
 class PageRange:

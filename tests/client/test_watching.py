@@ -152,14 +152,14 @@ async def test_invalid_and_unsupported_watches_fail(face: str, monkeypatch: pyte
             Watcher(store, key=b"a", prefix=b"a")
         for server in cluster.groups[0].servers:
             server.factory.buildProtocol = old_server(server.factory.buildProtocol)
-        monkeypatch.setattr(watches, "_POSITIONED", b"")
+        monkeypatch.setattr(watches, "POSITIONED", b"")
         error = await failure_of(Watcher(store).next())
         assert isinstance(error, Rejected) and "without this call: upgrade it" in str(error)
 
 
 @pytest_twisted.ensureDeferred
 async def test_a_watch_works_on_a_server_whose_pages_have_no_position(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "_POSITIONED", b"")  # which a server of 0.11.0 ignores
+    monkeypatch.setattr(watches, "POSITIONED", b"")  # which a server of 0.11.0 ignores
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
         await store.put(b"a", b"1")
         watcher = Watcher(store)

@@ -47,7 +47,7 @@ class WaitingQueue:
         """Wait until the waiter is no longer blocked, or until `deadline`. Either way, the store has just responded."""
         await self._read(ops)
         while self.is_blocked and (seconds := deadline - ops.now()) > 0:
-            # Without a position, a watch returns one immediately. The queue may have changed before that position.
+            # If the pages had no position, this returns one immediately. The queue may have changed before it.
             self._position, changes = await ops.watch(*self._watched, self._position, min(seconds, WATCH_SECONDS_MAX))
             for _, changed in decode_changes(changes or b""):
                 for key, value in changed:
@@ -83,7 +83,10 @@ class WaitingQueue:
         self, ops: StoreOps, last: bytes, wanted: int, reverse: bool = False
     ) -> tuple[list[Pair], bool]:
         """Read at least `wanted` pairs that are ahead, if there are as many. Also return whether that was all."""
-        pairs = await _read_all(ops, PageRange(self._start, last + b"\0", reverse, wanted + 1))
+        pairs, rest, position = await ops.positioned_page(PageRange(self._start, last + b"\0", reverse, wanted + 1))
+        if self._position is None:
+            self._position = position
+        pairs += await _read_all(ops, rest)
         if len(pairs) > wanted > sum([bool(self._rank(*pair)) for pair in pairs]):
             return await _read_all(ops, PageRange(self._start, last + b"\0", reverse)), True
         return pairs, len(pairs) <= wanted
