@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from madkv.raft.bounds import ELECTION_TICKS, STALLED_TICKS
+from madkv.raft.configuration import Configuration
 from madkv.raft.core import Role
 from madkv.raft.messages import Heartbeat, PreVote, PreVoteReply, Vote
 from tests.raft.group import Group, make_message, without
@@ -79,6 +80,19 @@ def test_a_late_message_from_the_crashed_leader_changes_nothing() -> None:
         group.deliver(make_message(Heartbeat, 1, number, term=1, commit_index=0, round=0))
     group.settle(SURVIVORS)
     assert leader_of(group) == (2, 2)
+
+
+def test_a_replica_that_learns_of_its_removal_after_sending_pre_votes_does_not_campaign() -> None:
+    group = led_by_1(4)
+    removal = Configuration({member(1), member(3), member(4)}, {member(2)})
+    group[1].core.leading.propose_configuration(removal)
+    group.settle(lambda message: message.to != member(1))
+    close(group, 2)
+    last = group[2].core.log.last_index
+    group.deliver(make_message(Heartbeat, 1, 2, term=1, commit_index=last, round=0))
+    for voter in (3, 4):
+        group.deliver(make_message(PreVoteReply, voter, 2, term=1, campaign_term=2, granted=True))
+    assert (group[2].core.commit_index, group[2].core.term) == (last, 1)
 
 
 def test_lost_pre_votes_are_repeated_at_the_next_tick() -> None:
