@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-import attrs
-
 from madkv.client.certificates import DIRECTORY, FILES, VARIABLES, default_tls_files
 from madkv.errors import MadKVError, Rejected
 from madkv.host.os_errors import explain
@@ -52,7 +50,15 @@ def record_in(root: Path) -> MachineRecord:
     # The record's cluster id is outdated after an --alone start that has not served yet, or that version 0.1.0 ran.
     with suppress(OSError, MadKVError):
         for path in root.glob(f"m.*/{IDENTITY_FILE}"):
-            return attrs.evolve(record, cluster=read_identity(path.parent).cluster)
+            return MachineRecord(
+                record.address,
+                record.tls,
+                read_identity(path.parent).cluster,
+                peers=record.peers,
+                listen=record.listen,
+                pending_address=record.pending_address,
+                pending_listen=record.pending_listen,
+            )
     return record
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest_twisted  # type: ignore[import-untyped]
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Abandoned
@@ -72,6 +72,24 @@ async def test_a_cancelled_wait_frees_its_places_and_loses_no_change(face: str) 
         await until_waiting(cluster, 1, 0, 0)
         await store.put(b"a", b"1")
         assert await watcher.next() == await other_wait == (b"a", b"1")
+
+
+@IN_FLIGHT
+@pytest_twisted.ensureDeferred
+async def test_equal_watches_share_a_long_poll_until_the_last_one_leaves(face: str) -> None:
+    async with patient_cluster() as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        watchers = [Watcher(store, key=b"a") for _ in range(3)]
+        await gatherResults([watcher.next() for watcher in watchers])
+        leaving, *staying = [watcher.next() for watcher in watchers]
+        await until_waiting(cluster, 1, 0, 0)
+        await cancel(leaving)
+        await store.put(b"a", b"1")
+        assert [*await gatherResults(staying), await watchers[0].next()] == [(b"a", b"1")] * 3
+        waits = [watcher.next() for watcher in watchers]
+        await until_waiting(cluster, 1, 0, 0)
+        for wait in waits:
+            await cancel(wait)
+        await until_waiting(cluster, 0, 0, 0)
 
 
 @FACES

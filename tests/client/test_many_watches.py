@@ -15,7 +15,6 @@ from madkv.server import watches
 from tests.client.any_client import Watcher
 from tests.client.cluster_in_process import (
     FACES,
-    IN_FLIGHT,
     ClientOf,
     Cluster,
     failure_of,
@@ -24,7 +23,6 @@ from tests.client.cluster_in_process import (
     run_program,
 )
 from tests.client.programs import connections_to
-from tests.client.test_cancelled_watches import cancel, patient_cluster, until_waiting
 from tests.processes import ServerProcess
 from tests.waiting import wait_in_reactor
 
@@ -39,24 +37,6 @@ async def test_more_watches_wait_than_a_connection_has_calls_in_flight() -> None
         await wait_in_reactor(network, lambda: cluster.groups[0].watches.waiting == count)
         await store.put(b"key", b"1")
         assert await waits == [(b"key", b"1")] * count
-
-
-@IN_FLIGHT
-@pytest_twisted.ensureDeferred
-async def test_equal_watches_share_a_long_poll_until_the_last_one_leaves(face: str) -> None:
-    async with patient_cluster() as cluster, ClientOf(face, managers=cluster.managers_text) as store:
-        watchers = [Watcher(store, key=b"a") for _ in range(3)]
-        await gatherResults([watcher.next() for watcher in watchers])
-        leaving, *staying = [watcher.next() for watcher in watchers]
-        await until_waiting(cluster, 1, 0, 0)
-        await cancel(leaving)
-        await store.put(b"a", b"1")
-        assert [*await gatherResults(staying), await watchers[0].next()] == [(b"a", b"1")] * 3
-        waits = [watcher.next() for watcher in watchers]
-        await until_waiting(cluster, 1, 0, 0)
-        for wait in waits:
-            await cancel(wait)
-        await until_waiting(cluster, 0, 0, 0)
 
 
 @FACES
