@@ -49,7 +49,8 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
         "allow",
         "operate.security.access:allow",
         "replace the rights of a program, also while it runs",
-        "A change closes its sessions, and its clients open new ones. A declared program is refused.",
+        "A change closes its sessions, so a write whose response was lost just then raises `OutcomeUnknown`. Locks on "
+        "keys that it may no longer write last until they expire. A declared program is refused.",
     )
     add_prefixes(command)
     _add_certificates(command, "also accept this certificate, which the program got without an invitation")
@@ -64,7 +65,7 @@ def _revoke(commands: Commands) -> argparse.ArgumentParser:
         "shut out a program or some of its certificates, also on open connections",
         "All of its certificates and invitations stop working. A later invitation needs --read or --write, and admits "
         "only the new certificate. With --key or --cert, the program keeps its rights and its other certificates, but "
-        "not its invitations.",
+        "not its invitations. If a running program has just got a new certificate, restart it first.",
     )
     command.add_argument(
         "--key",

@@ -59,7 +59,8 @@ class MadKVCache(Backend, BaseCache):
     A TTL does not count the time without a leader, so each entry also has a wall-clock deadline, and the TTL only frees
     the space. A machine whose clock is a second ahead ends entries a second early.
 
-    If you assign your own client to `store`, the cache uses that one, without the circuit breaker.
+    The circuit breaker opens for each partition separately. If you assign your own client or a mock to `store`, on the
+    object and not on its class, the cache uses that one, without the breaker.
     """
 
     def __init__(self, location: str | Iterable[str] | None, params: dict[str, Any]) -> None:

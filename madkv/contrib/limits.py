@@ -38,7 +38,8 @@ class MadKVStorage(Backend, Storage, MovingWindowSupport, SlidingWindowCounterSu
     `limits.errors.StorageError` with `wrap_exceptions`.
 
     `limits.storage.storage_from_string` takes the same address and options. `reset` deletes only the keys of this
-    `key_prefix`, and returns their number. Windows end by the wall clock, even after an outage.
+    `key_prefix`, and returns their number. Windows end by the wall clock, even after an outage. Before limits 5.2, a
+    limiter's `clear` does not reset a `sliding-window-counter`.
 
     With `fixed-window`, each hit costs a read and a write. With `sliding-window-counter`, a refused hit costs only a
     read, and the periods are aligned to the clock, as in the memcached storage; in Redis they start at the first hit.

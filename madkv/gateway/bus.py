@@ -2,6 +2,7 @@
 
 To publish, a batch overwrites its connection's own short-lived key with a list: a sequence number, and then each
 channel and message. Subscribers get the writes from the store's watch history, so the key need not outlive them.
+Any write of such a key is delivered, so importing an export that has one repeats its messages.
 
 One key for each connection keeps a publisher's messages in order. However the store is split, they are in one log, and
 a two-phase commit keeps the key locked until its messages are applied. And since no other connection uses the key,

@@ -1,4 +1,7 @@
-"""Queues work by its keys, so that work on the same keys shares a transaction instead of conflicting. No I/O."""
+"""Queues work by its keys, so that work on the same keys shares a transaction instead of conflicting. No I/O.
+
+Work that shares a transaction also times out together, if one of its partitions is down.
+"""
 
 from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar

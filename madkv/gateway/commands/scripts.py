@@ -1,4 +1,7 @@
-"""EVAL, EVALSHA and SCRIPT. A script is one more function on a view, so it runs again until it has all its keys."""
+"""EVAL, EVALSHA and SCRIPT. A script is one more function on a view, so it runs again until it has all its keys.
+
+The first run finds every key absent, so the gateway needs the right to read the keys that the script would use then.
+"""
 
 from hashlib import sha1
 from typing import TYPE_CHECKING
