@@ -3,6 +3,8 @@
 Real keys are not uniformly distributed: most share a short prefix and differ in the number or word that follows. So
 this module lists *families* of commonly used keys, and splits each family evenly across the partitions. Any other key
 belongs to the same partition as its neighbours.
+
+The managers store the ranges themselves, because another version might compute different ones from the same settings.
 """
 
 from fractions import Fraction

@@ -9,6 +9,10 @@ A slow replica acknowledges its entries seconds apart. So the turns go on betwee
 Waiting does not help every job. The receiver may fail again and again, or be slower than even the writes that run
 between two turns. So a turn begins a *trial*. If the backlog is no smaller at its end, the throttle backs off, and
 takes no turns for a time that doubles with each such trial.
+
+A job cannot wait for idle time instead. A busy store has none, because Raft's batches grow only once the CPU is full.
+The job then gets one step per reactor iteration, and iterations are long. So its steps are large, and its connection is
+read before those of clients.
 """
 
 from math import inf

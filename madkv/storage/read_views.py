@@ -10,7 +10,8 @@ table in short steps, and relies on undo records:
 A view that is opened during a commit has missed that commit's saving, and the reactor must not wait for the disk. So
 the view keeps the transaction in which it was opened until that commit ends. The writer then saves from it.
 
-A view that cannot go on raises Busy at its next step. It never makes a write fail.
+A view that cannot go on raises Busy at its next step. It never makes a write fail. Installing a snapshot ends all
+views.
 """
 
 import errno
