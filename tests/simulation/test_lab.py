@@ -8,38 +8,14 @@ from twisted.internet.testing import StringTransport
 
 from madkv.raft.core import RaftCore
 from madkv.raft.log import RaftLog
+from tests.simulation.student import Student, led_by_s1
 from tools.lab.__main__ import main
 from tools.lab.lab import SEEK_MS_MAX, Lab
 from tools.lab.replayer import Replayer, trace_page
 from tools.lab.scenarios import FIGURE_8, SCENARIOS
-from tools.lab.script import Script
 from tools.lab.server import BODY_BYTES_MAX, LabSite
 from tools.lab.session import BadSession, Session, encode_session, read_session
 from tools.lab.view import view_of
-
-
-class Student(Script):
-    """Drives a laboratory and reads the view that the page would show."""
-
-    @property
-    def view(self):
-        return view_of(self.lab)
-
-    @property
-    def blockers(self):
-        return " ".join(self.view["reasons"])
-
-    def replica(self, number):
-        return self.view["replicas"][number - 1]
-
-    def response(self, request):
-        return self.view["calls"][request].partition(": ")[2]
-
-
-def led_by_s1(replicas):
-    student = Student(Session(2, replicas, (), 0))
-    student.elect(1, *range(2, replicas + 1))
-    return student
 
 
 @pytest.mark.gate
@@ -99,7 +75,7 @@ def test_the_quorum_follows_membership_changes():
     student.converge(1, 2)
     assert [replica["isVoter"] for replica in student.view["replicas"]] == [True, True, False]
     student.do("lose power", 2)
-    assert "No quorum: 1 of 2 voters up, 2 needed" in student.blockers
+    assert "needs 2 of 2 voters, but can count on only S1. Down: S2" in student.blockers
     student.do("restart", 2)
     student.do("add voter", 3)
     student.run_until(lambda: len(student.lab.configuration.voters) == 3)

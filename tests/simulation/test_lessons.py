@@ -36,7 +36,7 @@ def test_a_mutation_is_found_by_name_or_substring():
 
 RULES = {
     "voter-loses-power": "refuses to vote for r2 in term 2: it has voted for r0 in that term",
-    "deposed-leader-is-written-to": "does not tell r2 what is committed: r2 has not confirmed",
+    "deposed-leader-is-written-to": "does not tell r2 that it has committed",
     "slow-follower-loses-power": "does not acknowledge entry 3 yet: not on its disk",
     "best-log-is-in-an-older-term": "would not vote for r0 in term 4: its own log is more up-to-date",
     "figure-8": "does not commit entry 2, although 2 of 3 voters (r0, r2) have it on disk: it is from term 1, and",

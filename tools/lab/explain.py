@@ -1,37 +1,127 @@
 """Explains a lack of progress: why there is no leader, an entry is uncommitted, or a request has no response."""
 
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import combinations
+
+from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import PreVote
 from tools.lab.lab import ClientRequest, Lab, core_of
+from tools.lab.quorums import Obstacle, Quorums, Support, fault_between
 from tools.sim.group import Machine
-from tools.sim.trace.describe import objection
+from tools.sim.trace.describe import count, objection
 from tools.sim.trace.waits import waits_of
+
+NO_QUORUM = "No quorum can be reached, so no new write can commit"
+NO_QUORUM_YET = "No new write can commit unless the voters change"
+NO_LEADER = "No write can commit until an election is won"
 
 
 def blockers(lab: Lab) -> list[str]:
-    """Return one line for each condition that currently blocks progress."""
+    """Return one line for each condition that currently blocks progress. If no write can commit, the first says why."""
     if (violation := lab.trace.violation) is not None:
         return [
             f"The run stopped on a bug in the replicas. Violated guarantee: {violation.guarantee}",
             *(reason.removesuffix(".") for reason in violation.reasons),
             "Press Trace to see the events that led to it",
         ]
-    running = [(machine, core) for machine in lab.group.machines if (core := core_of(machine)) is not None]
-    voters = lab.configuration.voters
-    voters_up, quorum = sum(machine.member in voters for machine, _ in running), len(voters) // 2 + 1
-    newest = max((core.term for _, core in running), default=0)
-    lines = []
-    if voters_up < quorum:
-        lines.append(f"No quorum: {voters_up} of {len(voters)} voters up, {quorum} needed")
-    elif all(core.role is Role.FOLLOWER for _, core in running):
-        lines.append("There is no leader. The first replica whose election timeout expires starts an election")
-    for machine, core in running:
-        if core.role is Role.LEADER and core.term < newest:
-            lines.append(f"{machine} is a stale leader of term {core.term}: it has not heard of term {newest}")
-        refusals = [f"{name}: {why}" for name, why in vote_objections(lab, machine, core) if why]
-        why_not = f". {'; '.join(refusals)}" if core.role is Role.PRE_CANDIDATE and refusals else ""
-        lines += [f"{machine} {wait.text}{why_not}" for wait in waits_of(core, lab.name)]
+    quorums = Quorums(lab)
+    can_commit = any(not leader.lacking for leader in quorums.leaders)
+    lines = [] if can_commit else [*_why_no_write_commits(lab, quorums)]
+    lines += [line for change in lab.changes if (line := change.lapse or change.wait)]
+    for leader in quorums.leaders:
+        lines += _about_leader(lab, quorums, leader)
+    if stalled := [machine for machine in quorums.cores if machine.disk.hangs]:
+        others = ". The other voters are still a quorum" if can_commit else ""
+        lines.append(f"With a stalled disk, {_listed(stalled)} can store neither entries nor votes{others}")
+    for machine, core in quorums.cores.items():
+        why_not = _refusals(lab, machine, core) if core.role is Role.PRE_CANDIDATE else ""
+        lines += [f"{machine} {wait.text}{why_not}" for wait in waits_of(core, lab.group.machines, lab.name)]
+        lines += _about_queued_writes(machine, core)
     return lines
+
+
+def _why_no_write_commits(lab: Lab, quorums: Quorums) -> Iterator[str]:
+    """Explain a group in which no leader has a quorum: what is lacking, and whether an election will help."""
+    electable = [contender.machine for contender in quorums.contenders if not contender.lacking]
+    leader = next((each for each in quorums.leaders if each.machine is lab.group.leader), None)
+    winners = f"{_listed(electable, 'or')} can win it" if electable else ""
+    if electable and leader is None:
+        yield f"{NO_LEADER}. There is no leader. {winners}, and it starts when an election timeout expires"
+    elif electable and leader is not None:
+        yield f"{NO_LEADER}. {winners}. The leader, {leader.machine}, {_shortfall(lab, leader)}"
+    elif leader is not None:
+        verdict = NO_QUORUM_YET if any(change.wait for change in lab.changes) else NO_QUORUM
+        yield f"{verdict}. The leader, {leader.machine}, {_shortfall(lab, leader)}"
+    elif quorums.contenders:
+        closest = min(quorums.contenders, key=lambda contender: contender.lacking)
+        yield f"{NO_QUORUM}. {closest.machine} comes closest to being elected. It {_shortfall(lab, closest)}"
+    else:
+        yield f"{NO_QUORUM}. Every voter is down or has a stalled disk, so none can start an election"
+    if lab.network.cut:
+        yield f"Cut links: {_cut_links(lab)}"
+
+
+def _shortfall(lab: Lab, support: Support) -> str:
+    """Say how many voters a replica needs, which ones it has, and what keeps the others away."""
+    voters = count(len(support.present) + len(support.absent), "voter")
+    has = f"only {_listed(map(lab.name, support.present))}" if support.present else "none"
+    text = f"needs {support.quorum} of {voters}, but can count on {has}"
+    for obstacle in Obstacle:
+        if names := [lab.name(member) for member, why in support.absent.items() if why is obstacle]:
+            text += f". {obstacle.value}: {_listed(names)}"
+    return text
+
+
+def _cut_links(lab: Lab) -> str:
+    machines, cut = lab.group.machines, lab.network.cut
+    isolated = [
+        one for one in machines if all((one.number, each.number) in cut for each in machines if each is not one)
+    ]
+    if len(isolated) == len(machines):
+        return "all"
+    rest = [machine for machine in machines if machine not in isolated]
+    links = [f"{one}–{other}" for one, other in combinations(rest, 2) if (one.number, other.number) in cut]
+    return _listed([*links, f"all those of {_listed(isolated)}"] if isolated else links)
+
+
+def _about_leader(lab: Lab, quorums: Quorums, support: Support) -> Iterator[str]:
+    """Explain why a replica still considers itself the leader, or is about to stop."""
+    machine, core = support.machine, quorums.cores[support.machine]
+    newest = max(each.term for each in quorums.cores.values())
+    if core.term < newest and (support.lacking or quorums.is_outdated(machine)):
+        yield f"{machine} is a stale leader of term {core.term}: it has not heard of term {newest}"
+    if support.lacking and machine in quorums.lasting:
+        yield f"{machine} does not step down: a majority answers its heartbeats, which need no disk (CheckQuorum)"
+    elif support.lacking and core.elapsed >= ELECTION_TICKS and core.peers_may_be_writing:
+        why = "its own disk has been slow, so it allows the others as much time to answer, up to 20 s"
+        yield f"{machine} does not step down yet: {why} (CheckQuorum)"
+    if not core.is_voter:
+        yield f"{machine} is removing itself: it does not count its own copies, and steps down once that is committed"
+    if core.leading is not None and core.leading.successor is not None:
+        yield f"{machine} accepts no write while it hands its leadership to {lab.name(core.leading.successor)}"
+
+
+def _about_queued_writes(machine: Machine, core: RaftCore) -> Iterator[str]:
+    """Explain the writes that a leader has received, but that are not in its log."""
+    assert machine.replica is not None
+    if (queued := machine.replica._proposals.queued) and core.commit_index < core.log.last_index:
+        why = f"it collects writes for one entry until entry {core.log.last_index} is committed (batching)"
+        yield f"{machine} does not append {count(len(queued), 'write')} yet: {why}"
+
+
+def _refusals(lab: Lab, candidate: Machine, core: RaftCore) -> str:
+    """Say who would refuse a candidate, with one sentence for each reason."""
+    voters = defaultdict(list)
+    for name, why in vote_objections(lab, candidate, core):
+        voters[why].append(name)
+    return "".join(f". Not {', '.join(names)}: {why}" for why, names in voters.items() if why)
+
+
+def _listed(things: Iterable[object], conjunction: str = "and") -> str:
+    *others, last = map(str, things)
+    return f"{', '.join(others)} {conjunction} {last}" if others else last
 
 
 def why_pending(lab: Lab, request: ClientRequest) -> str:
@@ -57,12 +147,15 @@ def vote_objections(lab: Lab, candidate: Machine, core: RaftCore) -> list[list[s
         other, log = core_of(machine), core.log
         if machine is candidate or machine.member not in core.configuration.voters:
             continue
+        fault = fault_between(lab, candidate, machine)
         if other is None:
             why = "it is down"
-        elif (candidate.number, machine.number) in lab.network.cut:
+        elif fault is Obstacle.CUT_OFF:
             why = "it is unreachable"
         elif other.role is Role.LEADER:
             why = f"it leads term {other.term}"
+        elif fault is Obstacle.STALLED:
+            why = "its disk is stalled, so it cannot store a vote"
         else:
             request = PreVote(core.member, other.member, core.term, core.term + 1, log.last_index, log.last_term)
             why = objection(other, request, lab.name)

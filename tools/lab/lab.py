@@ -6,12 +6,13 @@ import attrs
 
 from madkv.errors import MadKVError, Refused
 from madkv.raft.bounds import ELECTION_TICKS, Bounds
-from madkv.raft.configuration import Configuration, Member
+from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore
 from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
 from madkv.wire.writes import PUT, single
 from tools.lab.journal import Journal
+from tools.lab.membership import VoterChange
 from tools.lab.network import SlowNetwork
 from tools.lab.session import SECONDS_MAX, BadSession, Session, Step
 from tools.linearizability.history import Operation
@@ -79,6 +80,8 @@ class Lab:
         """The membership according to the most recent leader."""
         self.history: list[Operation] = []
         self.requests: list[ClientRequest] = []
+        self.changes: list[VoterChange] = []
+        """The latest membership change, and earlier ones that are still in progress."""
         self.failure: Exception | None = None
         """The invariant violation, or the exception in a replica, that stopped the run."""
         self._recorder = Recorder(self)
@@ -152,6 +155,11 @@ class Lab:
             self.journal.update()
         if (leader := self.group.leader) is not None and leader.replica is not None:
             self.configuration = leader.replica.core.configuration
+        for change in self.changes:
+            if not change.is_over:
+                change.update()
+                if change.lapse:
+                    self.journal.add(change.lapse, is_milestone=True)
 
     # --- Steps ------------------------------------------------------------------------------------------------------
 
@@ -166,7 +174,8 @@ class Lab:
             case "write" | "read":
                 self._request(machine, is_write=step.action == "write")
             case "add voter" | "remove voter":
-                self._change_membership(machine, is_added=step.action == "add voter")
+                begun = VoterChange(self.group, machine, is_added=step.action == "add voter")
+                self.changes = [*(change for change in self.changes if not change.is_over), begun]
             case "restart":
                 if machine.replica is not None:
                     raise BadSession(f"{machine} is already running")
@@ -218,30 +227,6 @@ class Lab:
         self.world.note(
             "message lost" if action == "drop" else "message late", lambda: f"{route}: {flight.arrow.sent.text}"
         )
-
-    def _change_membership(self, machine: Machine, *, is_added: bool) -> None:
-        """Request a single-server membership change at the leader with the highest term."""
-        leader, voters = self.group.leader, self.configuration.voters
-        if leader is None or leader.replica is None:
-            raise BadSession("a membership change needs a leader")
-        if is_added == (machine.member in voters):
-            raise BadSession(f"{machine} is {'already' if is_added else 'not'} a voter")
-        if voters == {machine.member}:
-            raise BadSession(f"{machine} is the last voter")
-        core = leader.replica.core
-        is_changing = not core.has_stable_configuration or (core.leading is not None and core.leading.pending_change)
-        if is_changing or core.log.term_of(core.commit_index) != core.term:
-            raise BadSession(f"{leader} must first commit an entry of its own term and any earlier membership change")
-        self._request_voters(leader, core.term, voters ^ {machine.member})
-
-    def _request_voters(self, leader: Machine, term: int, voters: frozenset[Member]) -> None:
-        """Ask the leader of a term for these voters. A new one first becomes a learner, which must be committed."""
-        if leader.replica is None or leader.replica.core.led_term != term:
-            return
-        core = leader.replica.core
-        if not core.has_stable_configuration or not voters <= core.configuration.members:
-            self.world.later(TUNING.tick_seconds, self._request_voters, leader, term, voters)
-        leader.request_members(Configuration(voters))
 
     # --- Clients ----------------------------------------------------------------------------------------------------
 

@@ -147,7 +147,7 @@ class ReplicaRecorder:
         )
 
     def _note_waits(self, core: RaftCore) -> None:
-        now_ns, waits = self._trace.now_ns(), list(waits_of(core, self._name))
+        now_ns, waits = self._trace.now_ns(), list(waits_of(core, self._machines, self._name))
         since = self._waits_since = {wait.about: self._waits_since.get(wait.about, now_ns) for wait in waits}
         self._waits = [wait for wait in waits if not wait.is_usual or now_ns - since[wait.about] > WAIT_NS]
 

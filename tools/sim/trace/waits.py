@@ -4,13 +4,14 @@ Correct code never breaks a rule, so its actions alone do not reveal the rules. 
 replica's state independently of the production code, which may be mutated. They have no side effects.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 import attrs
 
 from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.leadership import Leadership
+from tools.sim.group import Machine
 from tools.sim.trace.describe import NameOf, count, span
 
 
@@ -26,12 +27,12 @@ class Wait:
     """Whether the wait is routine and normally takes milliseconds. If so, it is reported only when it persists."""
 
 
-def waits_of(core: RaftCore, name: NameOf) -> Iterator[Wait]:
+def waits_of(core: RaftCore, machines: Sequence[Machine], name: NameOf) -> Iterator[Wait]:
     """Yield everything that this replica is currently blocked on."""
     yield from _for_disk(core, name)
     if core.leading is not None:
         yield from _to_commit(core, name)
-        yield from _to_tell_followers(core, core.leading, name)
+        yield from _to_tell_followers(core, core.leading, machines, name)
         yield from _to_answer_reads(core, core.leading)
     elif core.role is not Role.FOLLOWER:
         yield _for_votes(core, name)
@@ -42,11 +43,16 @@ def _for_disk(core: RaftCore, name: NameOf) -> Iterator[Wait]:
     if core.hard_state != core.saved_hard_state and voted_for is not None:
         does = "count its own vote" if voted_for == core.member else f"send {name(voted_for)} its vote"
         yield Wait(f"vote {core.term}", f"does not {does} yet: the vote is not on its disk (Figure 2)")
-    if log.stable_index < log.last_index and core.role in (Role.LEADER, Role.FOLLOWER):
+    released = max(log.stable_index, log.taken_index, core._last_to_persist)
+    if log.stable_index < released and core.role in (Role.LEADER, Role.FOLLOWER):
         does = "count its own copy of" if core.role is Role.LEADER else "acknowledge"
-        new = range(log.stable_index + 1, log.last_index + 1)
+        new = range(log.stable_index + 1, released + 1)
         text = f"does not {does} {span(new.start, new.stop - 1)} yet: not on its disk (Figure 2)"
         yield Wait(f"disk {new.start}", text, new)
+    if released < log.last_index and core.commit_index < released:
+        why = f"it batches new entries while entry {released} is uncommitted"
+        text = f"does not write or send {span(released + 1, log.last_index)} yet: {why}"
+        yield Wait(f"batch {released + 1}", text, range(released + 1, log.last_index + 1))
 
 
 def _to_commit(core: RaftCore, name: NameOf) -> Iterator[Wait]:
@@ -75,15 +81,21 @@ def _to_commit(core: RaftCore, name: NameOf) -> Iterator[Wait]:
         yield Wait(about, f"{text}: {why} (5.4.2, Figure 8)", range(counted, counted + 1), is_usual=False)
 
 
-def _to_tell_followers(core: RaftCore, leading: Leadership, name: NameOf) -> Iterator[Wait]:
-    """Yield a wait for each responsive follower that may not commit yet, because its entries may be a former
-    leader's.
+def _to_tell_followers(
+    core: RaftCore, leading: Leadership, machines: Sequence[Machine], name: NameOf
+) -> Iterator[Wait]:
+    """Yield a wait for each responsive follower that may not commit yet, because its entries may be a former leader's.
+
+    Heartbeats commit only what a follower has acknowledged. It may have learnt more from an AppendEntries.
     """
     for peer, progress in sorted(core.progress.items()):
-        if progress.match_index < core.commit_index and leading._is_active(progress):
-            after = f"that entries after {progress.match_index} are" if progress.match_index else "what is"
+        follower = machines[peer.replica].replica
+        if follower is None or not leading._is_active(progress):
+            continue
+        if (known := max(progress.match_index, follower.core.commit_index)) < core.commit_index:
+            text = f"does not tell {name(peer)} that it has committed {span(known + 1, core.commit_index)}"
             why = f"{name(peer)} has not confirmed that its log matches"
-            yield Wait(f"tell {peer} in {core.term}", f"does not tell {name(peer)} {after} committed: {why} (5.3)")
+            yield Wait(f"tell {peer} in {core.term}", f"{text}: {why} (5.3)")
 
 
 def _to_answer_reads(core: RaftCore, leading: Leadership) -> Iterator[Wait]:
@@ -105,6 +117,7 @@ def _for_votes(core: RaftCore, name: NameOf) -> Wait:
 
 
 def _of(members: Collection[Member], voters: Collection[Member], name: NameOf) -> str:
-    """Format a vote count, such as "2 of 3 voters (r1, r2)"."""
-    names = f" ({', '.join(map(name, sorted(members)))})" if members else ""
-    return f"{len(members)} of {count(len(voters), 'voter')}{names}"
+    """Format a vote count, such as "2 of 3 voters (r1, r2)". Other members do not count."""
+    counted = sorted(member for member in members if member in voters)
+    names = f" ({', '.join(map(name, counted))})" if counted else ""
+    return f"{len(counted)} of {count(len(voters), 'voter')}{names}"
