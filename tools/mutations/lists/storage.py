@@ -114,7 +114,13 @@ MUTATIONS: ByTitle = {
         (
             "the overlay being committed skipped by Scan",
             "overlay.py",
-            [("overlays = self._frozen, self._filling", "overlays = (self._filling,)")],
+            [
+                ("overlays = self._frozen, self._filling", "overlays = (self._filling,)"),
+                (
+                    "self._frozen, self._filling:\n            if overlay.values",
+                    "[self._filling]:\n            if overlay.values",
+                ),
+            ],
         ),
     ],
     "a node of the old version on a newer directory": [
