@@ -5,13 +5,18 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from matplotlib.colors import to_hex
 from matplotlib.image import imread
 
 from tools.bench import report
-from tools.bench.projects import PROJECTS, Configuration, read_result
+from tools.bench.noise import spread_of
+from tools.bench.plots import compose
+from tools.bench.projects import PROJECTS, Configuration, Result, read_result
 from tools.bench.results import Latency, Phase, format_results
 from tools.bench.setups import UNKNOWN
+from tools.bench.trends import trend
 from tools.common.checkout import ROOT
+from tools.course.facts import format_facts
 
 pytestmark = pytest.mark.slow
 
@@ -161,6 +166,62 @@ def test_cluster_reports_have_all_verdicts_and_plots(module: str, tmp_path: Path
             assert "Testcase: PASSED" in text
         elif configuration.kind == "fuzz":
             assert f"{configuration.name}.log | {UNKNOWN} | PASSED |" in text
+
+
+# --- plots and trends -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("module", PROJECTS)
+def test_a_configuration_has_a_colour_of_its_own_in_all_plots(module, tmp_path):
+    project = PROJECTS[module]
+    for configuration in project.configurations:
+        write_log(configuration, tmp_path)
+    drawn = set()
+    for figure in project.figures:
+        labels = {series.label for series in figure.series}
+        for axes in compose(figure, project.results(tmp_path)).axes:
+            bars = [each for each in axes.containers if not each.get_label().startswith("_")]
+            drawn |= {(each.get_label(), to_hex(each[0].get_edgecolor())) for each in bars}
+            drawn |= {(text.get_text(), to_hex(text.get_color())) for text in axes.texts if text.get_text() in labels}
+    assert len(drawn) == len({label for label, _ in drawn}) == len({colour for _, colour in drawn}) >= 3
+
+
+def repeated(*rates):
+    """Return the result of a benchmark whose repeats had these rates. The first is the one that was kept."""
+    repeats = [Result("", True, phases(rate, 1e6 / rate, "READ")) for rate in rates]
+    return Result(format_facts(spread_of(repeats)) + "\n", True, repeats[0].phases)
+
+
+@pytest.mark.parametrize(
+    ("results", "said"),
+    [
+        ([(1000,), (1050,), (990,), (1080,)], "one client; more clients do not clearly raise it."),
+        ([(1000,), (1300, 900), (1250,), (950,)], "one client; more clients do not clearly raise it."),
+        (
+            [(1000,), (3000,), (3200,), (2950,)],
+            "3,000 (3.0 times as many) with 10; more clients do not clearly raise it.",
+        ),
+        ([(1000,), (3000,), (2900,), (2000,)], "raise it, and with 30 it falls to 2,000."),
+        ([(1000,), (1090,), (1095,), (1200,)], "rising to 1,200 (1.2 times as many) with 30."),
+    ],
+)
+def test_a_change_of_throughput_within_the_noise_is_no_trend(results, said):
+    runs = {f"bench-{clients}-a-1": repeated(*rates) for clients, rates in zip((1, 10, 20, 30), results, strict=True)}
+    assert trend(PROJECTS["p3"].figure("throughput-clients"), runs).splitlines()[0].endswith(said)
+
+
+def test_sizes_are_compared_only_beyond_the_spread_of_repeats():
+    rates = {"a-1": (1000, 700), "a-3": (800,), "b-1": (1000,), "b-3": (1200,), "c-1": (1000,), "c-3": (500,)}
+    runs = {f"bench-10-{name}": repeated(*each) for name, each in rates.items()}
+    text = trend(PROJECTS["p3"].figure("ten-clients"), runs)
+    assert "relative to 1 replica: lower on C (0.50); within the noise on A and B." in text
+    assert "Differences of up to 30 % are taken for noise" in text
+
+
+def test_no_workload_is_called_the_fastest_by_a_margin_within_the_noise():
+    runs = {f"bench-1-{name}": repeated(rate) for name, rate in zip("abce", (1000, 2000, 2050, 980), strict=True)}
+    text = trend(P1.figure("one-client"), runs)
+    assert "highest on B and C," in text and "lowest on A and E," in text
 
 
 # --- statements about runs --------------------------------------------------------------------------------------------

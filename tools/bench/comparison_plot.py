@@ -60,7 +60,7 @@ def panel(
         axes.set_axis_off()
         axes.set_title("")
         return
-    bars(axes, categories, groups, number=number, has_legend=False)
+    bars(axes, categories, groups, {name: at for at, name in enumerate(groups)}, number=number, has_legend=False)
     if number is None:
         axes.set_ylim(bottom=min(shown) / 2, top=max(shown) * 1.5)
         axes.set_yscale("log")

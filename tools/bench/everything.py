@@ -21,6 +21,7 @@ import attrs
 from madkv.errors import MadKVError
 from madkv.local.interrupts import interrupt_on_terminate
 from madkv.pki import authority as making
+from tools.bench.noise import spread_of
 from tools.bench.projects import PROJECTS, Configuration, Project, Result, read_result
 from tools.common.checkout import revision
 from tools.common.entry_point import run_tool
@@ -123,7 +124,7 @@ def run_configuration(
         results.append(result)
         log.unlink()  # Without its form, the log would pass for that of a run by hand after an interrupt.
     result = median_of(results) if configuration.kind == "bench" else results[0]
-    facts = {"form": form_name(quick, tls)}
+    facts = {"form": form_name(quick, tls)} | (spread_of(results) if len(results) > 1 else {})
     if not configuration.launches_its_own:
         facts |= local_service_facts(Path(tempfile.gettempdir()) if configuration.cluster else None)
     log.write_text(f"{format_facts(facts)}\n{result.text}")

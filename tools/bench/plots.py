@@ -14,6 +14,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import LogLocator, NullLocator
 
+from tools.bench.noise import Noise, noise_of
 from tools.bench.projects import Figure, Result, Series
 from tools.bench.results import KINDS, Phase
 
@@ -40,8 +41,9 @@ STYLE: Any = {
     "hatch.linewidth": 0.7,
 }
 
-SAME_PERCENT = 10
-"""Noise threshold: repeated runs differ by this much."""
+KIND_STYLES = {kind: len(COLOURS) - len(KINDS) + at for at, kind in enumerate(KINDS)}
+"""The kinds of call have the last styles, which no series has."""
+
 OUTLIER = "?"
 """Marker drawn above an outlier."""
 
@@ -53,7 +55,7 @@ def points_of(series: Series, results: Mapping[str, Result]) -> Points:
     return [(x, results[each.name].run) for x, each in series.points if each.name in results]
 
 
-def outliers(points: Points) -> list[str]:
+def outliers(points: Points, noise: Noise) -> list[str]:
     """Return the x values whose throughput is clearly below both neighbours'.
 
     In a closed loop, adding clients cannot cause such a dip; it indicates interference from other processes.
@@ -62,7 +64,7 @@ def outliers(points: Points) -> list[str]:
     return [
         x
         for (x, _), before, rate, after in zip(points[1:], rates, rates[1:], rates[2:], strict=False)
-        if rate < min(before, after) * (1 - SAME_PERCENT / 100)
+        if rate < min(before, after) and not noise.hides(rate, min(before, after))
     ]
 
 
@@ -81,15 +83,16 @@ def compose(figure: Figure, results: Mapping[str, Result]) -> Canvas | None:
     series = [(each.label, points_of(each, results)) for each in figure.series]
     if not any(points for _, points in series):
         return None
-    forms: dict[str, Callable[[Canvas, Figure, Sequence[tuple[str, Points]]], None]] = {
-        "workloads": draw_workloads,
-        "throughput": draw_throughput,
-        "latency": draw_latency,
-    }
     canvas = Canvas(figsize=(WIDTH_INCHES, 4.2), layout="constrained")
     FigureCanvasAgg(canvas)
     canvas.suptitle(figure.title)
-    forms[figure.form](canvas, figure, series)
+    match figure.form:
+        case "workloads":
+            draw_workloads(canvas, figure, series)
+        case "throughput":
+            draw_throughput(canvas, figure, series, noise_of(figure, results))
+        case "latency":
+            draw_latency(canvas, figure, series, noise_of(figure, results))
     return canvas
 
 
@@ -98,7 +101,7 @@ def draw_workloads(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, P
     left, right = canvas.subplots(1, 2)
     categories = [x for x, _ in figure.series[0].points]
     throughputs = {label: {x: run.throughput for x, run in points} for label, points in series}
-    bars(left, categories, throughputs, number=lambda value: f"{value:,.0f}")
+    bars(left, categories, throughputs, _styles(figure), number=lambda value: f"{value:,.0f}")
     left.set_title("Throughput", pad=LEGEND_POINTS)
     left.set(xlabel=figure.x_label, ylabel="calls per second")
     if len(series) == 1:
@@ -110,33 +113,34 @@ def draw_workloads(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, P
         worst = {
             kind: {x: run.latencies[kind].p99_us / 1000 for x, run in runs if kind in run.latencies} for kind in kinds
         }
-        bars(right, categories, by_kind, whiskers=worst)
+        bars(right, categories, by_kind, KIND_STYLES, whiskers=worst)
         right.set_title("Latency: average (bar), 99th percentile (tick)", pad=LEGEND_POINTS)
     else:
         means = {label: {x: run.mean_us / 1000 for x, run in points} for label, points in series}
-        bars(right, categories, means)
+        bars(right, categories, means, _styles(figure))
         right.set_title("Latency, average over all calls", pad=LEGEND_POINTS)
     right.set(xlabel=figure.x_label, ylabel="milliseconds")
 
 
-def draw_throughput(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, Points]]) -> None:
+def draw_throughput(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, Points]], noise: Noise) -> None:
     """Draw one line per series."""
     axes = canvas.subplots()
-    _lines(axes, [(label, [(float(x), run.throughput) for x, run in points]) for label, points in series])
-    _mark(axes, series, lambda run: run.throughput)
+    rates = [(label, [(float(x), run.throughput) for x, run in points]) for label, points in series]
+    _lines(axes, rates, _styles(figure))
+    _mark(axes, series, noise, lambda run: run.throughput)
     axes.set(xlabel=figure.x_label, ylabel="calls per second")
 
 
-def draw_latency(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, Points]]) -> None:
+def draw_latency(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, Points]], noise: Noise) -> None:
     """Draw mean latency on the left, and the 99th percentile of the slowest kind of call on the right."""
     left, right = canvas.subplots(1, 2)
     means = [(label, [(float(x), run.mean_us / 1000) for x, run in points]) for label, points in series]
     worst = [(label, [(float(x), worst_p99_us(run) / 1000) for x, run in points]) for label, points in series]
     for axes, lines in ((left, means), (right, worst)):
         axes.set_yscale("log")
-        _lines(axes, lines)
-    _mark(left, series, lambda run: run.mean_us / 1000)
-    _mark(right, series, lambda run: worst_p99_us(run) / 1000)
+        _lines(axes, lines, _styles(figure))
+    _mark(left, series, noise, lambda run: run.mean_us / 1000)
+    _mark(right, series, noise, lambda run: worst_p99_us(run) / 1000)
     left.set(title="Average over all calls", xlabel=figure.x_label, ylabel="milliseconds")
     right.set(title="99th percentile of the slower kind of call", xlabel=figure.x_label, ylabel="milliseconds")
 
@@ -146,10 +150,14 @@ def worst_p99_us(run: Phase) -> int:
     return max(each.p99_us for each in run.latencies.values())
 
 
-def _mark(axes: Axes, series: Sequence[tuple[str, Points]], height: Callable[[Phase], float]) -> None:
+def _styles(figure: Figure) -> dict[str, int]:
+    return {series.label: series.style for series in figure.series}
+
+
+def _mark(axes: Axes, series: Sequence[tuple[str, Points]], noise: Noise, height: Callable[[Phase], float]) -> None:
     """Put a question mark above each outlier."""
     for _, points in series:
-        outlier_xs = outliers(points)
+        outlier_xs = outliers(points, noise)
         for x, run in points:
             if x in outlier_xs:
                 axes.annotate(
@@ -162,23 +170,24 @@ def _mark(axes: Axes, series: Sequence[tuple[str, Points]], height: Callable[[Ph
                 )
 
 
-def _lines(axes: Axes, lines: Sequence[tuple[str, list[tuple[float, float]]]]) -> None:
+def _lines(axes: Axes, lines: Sequence[tuple[str, list[tuple[float, float]]]], styles: Mapping[str, int]) -> None:
     ends = []
-    for number, (label, points) in enumerate(lines):
+    for label, points in lines:
         if not points:
             continue
         xs, ys = zip(*points, strict=True)
+        style = styles[label]
         axes.plot(
             xs,
             ys,
-            color=COLOURS[number % len(COLOURS)],
-            marker=MARKERS[number % len(MARKERS)],
-            linestyle=DASHES[number % len(DASHES)],
-            markerfacecolor="white" if number % 2 else None,
+            color=COLOURS[style],
+            marker=MARKERS[style],
+            linestyle=DASHES[style],
+            markerfacecolor="white" if style % 2 else None,
             markersize=6,
             linewidth=1.6,
         )
-        ends.append((ys[-1], xs[-1], label, COLOURS[number % len(COLOURS)]))
+        ends.append((ys[-1], xs[-1], label, COLOURS[style]))
     is_log = axes.get_yscale() == "log"
     if is_log:
         heights = [y for _, points in lines for _, y in points]
@@ -213,6 +222,7 @@ def bars(
     axes: Axes,
     categories: Sequence[str],
     groups: Mapping[str, Mapping[str, float]],
+    styles: Mapping[str, int],
     whiskers: Mapping[str, Mapping[str, float]] | None = None,
     number: Callable[[float], str] | None = None,
     has_legend: bool = True,
@@ -221,8 +231,8 @@ def bars(
     width = 0.8 / max(1, max(sum(category in group for group in groups.values()) for category in categories))
     labelled: set[str] = set()
     for at, category in enumerate(categories):
-        here = [(order, name) for order, name in enumerate(groups) if category in groups[name]]
-        for slot, (order, name) in enumerate(here):
+        here = [name for name in groups if category in groups[name]]
+        for slot, name in enumerate(here):
             x = at + (slot - (len(here) - 1) / 2) * width
             height = groups[name][category]
             axes.bar(
@@ -230,8 +240,8 @@ def bars(
                 height,
                 width * 0.88,
                 color="white",
-                edgecolor=COLOURS[order % len(COLOURS)],
-                hatch=HATCHES[order % len(HATCHES)],
+                edgecolor=COLOURS[styles[name] % len(COLOURS)],
+                hatch=HATCHES[styles[name] % len(HATCHES)],
                 linewidth=1.2,
                 label=None if name in labelled else name,
             )

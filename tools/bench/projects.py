@@ -4,7 +4,7 @@ To add a project, add an entry to `PROJECTS` and its text to `tools/bench/prose/
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -133,6 +133,8 @@ class Series:
 
     label: str
     points: tuple[tuple[str, Configuration], ...]
+    style: int
+    """Selects its colour, marker and pattern. A label has the same style in all figures of a project."""
 
 
 @attrs.frozen
@@ -178,10 +180,10 @@ def _project_1() -> Project:
     client_counts = (1, 10, 25, 40, 55, 70, 85)
     scaling = {workload: [bench(clients, workload) for clients in client_counts] for workload in "ace"}
     by_clients = tuple(
-        Series(workload.upper(), tuple((each.arguments[0], each) for each in runs))
-        for workload, runs in scaling.items()
+        Series(workload.upper(), tuple((each.arguments[0], each) for each in runs), style)
+        for style, (workload, runs) in enumerate(scaling.items())
     )
-    by_workload = (Series("1 client", tuple((each.arguments[1].upper(), each) for each in one_client)),)
+    by_workload = (Series("1 client", tuple((each.arguments[1].upper(), each) for each in one_client), len(scaling)),)
     configurations = [Configuration("p1", "testcase", (str(number),)) for number in range(1, 6)]
     configurations += [Configuration("p1", "fuzz", arguments) for arguments in (("1", "no"), ("3", "no"), ("3", "yes"))]
     configurations += one_client
@@ -231,10 +233,12 @@ def _clustered(
 
     by_workload = {size: [bench(10, workload, size) for workload in "abcdef"] for size in SIZES}
     by_clients = {size: [bench(clients, "a", size) for clients in CLIENTS] for size in (SIZES[0], SIZES[-1])}
-    lines = tuple(
-        Series(_counted(size, counted), tuple((each.arguments[0], each) for each in runs))
-        for size, runs in by_clients.items()
-    )
+
+    def series(runs: Mapping[int, list[Configuration]], x_argument: int) -> tuple[Series, ...]:
+        points = {size: tuple((each.arguments[x_argument].upper(), each) for each in runs[size]) for size in runs}
+        return tuple(Series(_counted(size, counted), points[size], SIZES.index(size)) for size in runs)
+
+    lines = series(by_clients, 0)
     configurations = [
         Configuration(
             module,
@@ -257,10 +261,7 @@ def _clustered(
                 "Ten clients on each workload",
                 "Ten clients on each workload: throughput and mean latency.",
                 "YCSB workload",
-                tuple(
-                    Series(_counted(size, counted), tuple((each.arguments[1].upper(), each) for each in runs))
-                    for size, runs in by_workload.items()
-                ),
+                series(by_workload, 1),
             ),
             Figure(
                 "throughput-clients",

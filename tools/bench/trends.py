@@ -1,9 +1,9 @@
 """Generate the report's commentary from its results, so that text and data always agree."""
 
 from collections.abc import Mapping
-from typing import Literal
 
-from tools.bench.plots import OUTLIER, SAME_PERCENT, Points, outliers, points_of, worst_p99_us
+from tools.bench.noise import Noise, noise_of
+from tools.bench.plots import OUTLIER, Points, outliers, points_of, worst_p99_us
 from tools.bench.projects import Figure, Result
 
 KIND_NAMES = {"INSERT": "an insert", "READ": "a read", "UPDATE": "an update", "SCAN": "a scan"}
@@ -11,65 +11,63 @@ KIND_NAMES = {"INSERT": "an insert", "READ": "a read", "UPDATE": "an update", "S
 
 def trend(figure: Figure, results: Mapping[str, Result]) -> str:
     """Return a paragraph or list that describes the figure."""
-    match figure.form:
-        case "workloads":
-            return _workloads(figure, results) + _scan_lengths(figure, results)
-        case "throughput":
-            return _by_series(figure, results, "throughput")
-        case "latency":
-            return _by_series(figure, results, "latency")
+    noise = noise_of(figure, results)
+    if figure.form != "workloads":
+        text = _by_series(figure, results, noise)
+    elif len(figure.series) > 1:
+        text = _compared(figure, results, noise)
+    else:
+        text = _workloads(figure, results, noise)
+    if not text:
+        return "*Too few results to compare.*"
+    return f"{text}\n\n{noise}{_scan_lengths(figure, results)}"
 
 
-def _by_series(figure: Figure, results: Mapping[str, Result], what: Literal["throughput", "latency"]) -> str:
-    sentence = _throughput if what == "throughput" else _latency
+def _by_series(figure: Figure, results: Mapping[str, Result], noise: Noise) -> str:
+    sentence = _throughput if figure.form == "throughput" else _latency
     lines = []
     for series in figure.series:
         points = points_of(series, results)
         if len(points) < 2:
             continue
-        lines.append(f"* **{series.label}**: {sentence(points)}")
-        again = [each.name for x, each in series.points if x in outliers(points)]
-        if again and what == "throughput":
+        lines.append(f"* **{series.label}**: {sentence(points, noise)}")
+        again = [each.name for x, each in series.points if x in outliers(points, noise)]
+        if again and figure.form == "throughput":
             lines[-1] += (
                 f" Slower than with fewer and with more clients ({OUTLIER} in the plot), which may be noise:"
                 f" {_listed(again)}."
             )
-    return "\n".join(lines) or "*Too few results to compare.*"
+    return "\n".join(lines)
 
 
-def _throughput(points: Points) -> str:
+def _throughput(points: Points, noise: Noise) -> str:
     first_x, first = points[0]
     last_x, last = points[-1]
-    best_x, best = max(points, key=lambda point: point[1].throughput)
-    enough_x = next(x for x, run in points if run.throughput >= best.throughput * (1 - SAME_PERCENT / 100))
-    text = f"{first.throughput:,.0f} calls per second with {_clients(first_x)}; "
-    if best_x == first_x:
-        text += "more clients do not raise it"
-    else:
-        gain = best.throughput / first.throughput
-        text += f"it peaks at {best.throughput:,.0f} ({gain:.1f} times as many) with {best_x}"
-    if enough_x not in (best_x, first_x):
-        text += f", though {enough_x} clients already reach that within {SAME_PERCENT} %"
-    elif enough_x == first_x and best_x != first_x:
-        text += f", which is within {SAME_PERCENT} % of the starting value"
-    change = (last.throughput / best.throughput - 1) * 100
-    if last_x != best_x:
-        held = change > -SAME_PERCENT
-        text += (
-            f". With {last_x} it " + ("holds at" if held else "falls to") + f" {last.throughput:,.0f} ({change:+.0f} %)"
-        )
+    best = max(run.throughput for _, run in points)
+    near_best = [(x, run) for x, run in points if noise.hides(run.throughput, best)]
+    if near_best[0][0] != first_x:
+        near_best = [(x, run) for x, run in near_best if not noise.hides(run.throughput, first.throughput)]
+    enough_x, enough = near_best[0]
+    text = f"{first.throughput:,.0f} calls per second with {_clients(first_x)}"
+    if enough_x != first_x:
+        gain = enough.throughput / first.throughput
+        text += f", rising to {enough.throughput:,.0f} ({gain:.1f} times as many) with {enough_x}"
+    if enough_x != last_x:
+        text += "; more clients do not clearly raise it"
+        if last.throughput < enough.throughput and not noise.hides(last.throughput, enough.throughput):
+            text += f", and with {last_x} it falls to {last.throughput:,.0f}"
     return text + "."
 
 
-def _latency(points: Points) -> str:
+def _latency(points: Points, noise: Noise) -> str:
     first_x, first = points[0]
     last_x, last = points[-1]
     text = (
         f"a call takes {_us(first.mean_us)} on average with {_clients(first_x)} and {_us(last.mean_us)} with {last_x},"
-        f" {last.mean_us / first.mean_us:.1f} times as long"
+        f" {_times_as_long(last.mean_us, first.mean_us, noise)}"
     )
-    text += "; the 99th percentile, of whichever kind of call is slower, goes "
-    text += f"from {_us(worst_p99_us(first))} to {_us(worst_p99_us(last))}"
+    text += "; the 99th percentile, of whichever kind of call is slower, is "
+    text += f"{_us(worst_p99_us(first))} and {_us(worst_p99_us(last))}"
     waiting = last.throughput * last.mean_us / 1e6
     text += (
         f". In a closed loop clients = throughput x latency: {last.throughput:,.0f} per second times"
@@ -78,37 +76,37 @@ def _latency(points: Points) -> str:
     return text + "."
 
 
-def _compared(figure: Figure, results: Mapping[str, Result]) -> str:
+def _compared(figure: Figure, results: Mapping[str, Result], noise: Noise) -> str:
     """Compare each series with the first, over the same workloads."""
     first, *others = [(each.label, dict(points_of(each, results))) for each in figure.series]
     lines = []
     for label, points in others:
         ratios = {x: run.throughput / first[1][x].throughput for x, run in points.items() if x in first[1]}
-        if not ratios:
-            continue
-        listed = [f"{x} {ratio:.2f}" for x, ratio in ratios.items()]
-        least, most = min(ratios, key=ratios.__getitem__), max(ratios, key=ratios.__getitem__)
-        differ = not _same(ratios[least], ratios[most])
-        text = f"* **{label}**, throughput relative to {first[0]}: {_listed(listed)}"
-        if differ:
-            text += f"; lowest on {least}, highest on {most}"
-        lines.append(text + ".")
-    return "\n".join(lines) or "*Too few results to compare.*"
+        clear = {x: ratio for x, ratio in ratios.items() if not noise.hides(ratio, 1)}
+        verdicts = {
+            "lower on": [f"{x} ({ratio:.2f})" for x, ratio in clear.items() if ratio < 1],
+            "higher on": [f"{x} ({ratio:.2f})" for x, ratio in clear.items() if ratio > 1],
+            "within the noise on": [x for x in ratios if x not in clear],
+        }
+        if parts := [f"{verdict} {_listed(workloads)}" for verdict, workloads in verdicts.items() if workloads]:
+            lines.append(f"* **{label}**, throughput relative to {first[0]}: {'; '.join(parts)}.")
+    return "\n".join(lines)
 
 
-def _workloads(figure: Figure, results: Mapping[str, Result]) -> str:
-    if len(figure.series) > 1:
-        return _compared(figure, results)
+def _workloads(figure: Figure, results: Mapping[str, Result], noise: Noise) -> str:
     points = points_of(figure.series[0], results)
     if len(points) < 2:
-        return "*Too few results to compare.*"
-    fastest_x, fastest = max(points, key=lambda point: point[1].throughput)
-    slowest_x, slowest = min(points, key=lambda point: point[1].throughput)
-    rates = f"{fastest.throughput:,.0f} calls per second"
-    if _same(slowest.throughput, fastest.throughput):
-        text = f"all workloads run at about the same speed, up to {rates}."
+        return ""
+    best, worst = (pick(run.throughput for _, run in points) for pick in (max, min))
+    if noise.hides(worst, best):
+        text = f"all workloads run at about the same speed, up to {best:,.0f} calls per second."
     else:
-        text = f"workload {fastest_x} runs fastest with {rates}, {slowest_x} slowest with {slowest.throughput:,.0f}."
+        fastest = [x for x, run in points if noise.hides(run.throughput, best)]
+        slowest = [x for x, run in points if noise.hides(run.throughput, worst) and x not in fastest]
+        text = (
+            f"throughput is highest on {_listed(fastest)}, with up to {best:,.0f} calls per second,"
+            f" and lowest on {_listed(slowest)}, down to {worst:,.0f}."
+        )
     lines = [f"{figure.series[0].label}: {text}"]
     means: dict[str, list[float]] = {}
     for _, run in points:
@@ -121,8 +119,8 @@ def _workloads(figure: Figure, results: Mapping[str, Result]) -> str:
             spans.append(f"{name} {_us(low)}" + (f" to {_us(high)}" if high > low * 1.02 else ""))
     lines.append(f"Mean latency across workloads: {_listed(spans)}.")
     if "SCAN" in means and "READ" in means:
-        ratio = min(means["SCAN"]) / (sum(means["READ"]) / len(means["READ"]))
-        lines.append(f"A scan takes {ratio:.1f} times as long as a read.")
+        ratio = _times_as_long(min(means["SCAN"]), sum(means["READ"]) / len(means["READ"]), noise)
+        lines.append(f"A scan takes {ratio} as a read.")
     return "\n".join(lines)
 
 
@@ -132,8 +130,8 @@ def _scan_lengths(figure: Figure, results: Mapping[str, Result]) -> str:
     return f"\n\nOn average, a scan returned {_listed(lengths)}." if lengths else ""
 
 
-def _same(lower: float, higher: float) -> bool:
-    return lower >= higher * (1 - SAME_PERCENT / 100)
+def _times_as_long(one_us: float, other_us: float, noise: Noise) -> str:
+    return "about as long" if noise.hides(one_us, other_us) else f"{one_us / other_us:.1f} times as long"
 
 
 def _listed(parts: list[str]) -> str:

@@ -15,7 +15,9 @@ COMMAND_VARIABLE = "MADKV_RECIPE"
 
 MACHINES = ("driver's machine", "driver's software", "nodes' machines", "hosts")
 SERVICE = ("managers", "partitions", "replicas", "TLS", "empty at the start", "changes seen")
-_NAMES = ("command", "form", *MACHINES, *SERVICE, "time limit", "pairs per scan", "WARNING")
+SPREAD = "spread of repeats in %"
+"""How far the slowest repeat of a quick benchmark fell behind the fastest."""
+_NAMES = ("command", "form", *MACHINES, *SERVICE, "time limit", "pairs per scan", SPREAD, "WARNING")
 _LINE = re.compile(rf"^.*?# ({'|'.join(_NAMES)}): (.*?) *\n", re.MULTILINE)  # A logger may have added a prefix.
 _IN_SENTENCES = {
     "clients": r"(?:# YCSB|Fuzz testing) .*: (\d+) client",
