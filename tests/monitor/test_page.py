@@ -3,6 +3,7 @@
 `MADKV_PICTURES=DIR` saves screenshots there: light and dark, wide and narrow.
 """
 
+import json
 import os
 import sys
 from collections.abc import Iterator
@@ -128,6 +129,23 @@ def test_problems_are_displayed(browser: Browser, scene: str, summary: str, red:
         assert browser.value("document.querySelectorAll('th a[href]')[0].href") == "http://127.0.0.1:9101/"
         keep_pictures(browser, scene)
         assert browser.errors == []
+
+
+@pytest.mark.parametrize("is_hidden", [False, True], ids=["in front", "in the background"])
+def test_the_title_warns_when_the_node_that_serves_the_page_stops(browser: Browser, is_hidden: bool) -> None:
+    with Process([sys.executable, "-m", "tests.monitor.crafted", "certificates"]) as daemon:
+        open_page(browser, daemon.wait_for(r"(http://\S+)")[1])
+        assert browser.value("document.title") == "MadKV m.0"
+        # A headless browser hides no tab. The page's pauses are cut short, so that the test need not wait for them.
+        browser.value(f"""{{
+            Object.defineProperty(document, "hidden", {{ value: {json.dumps(is_hidden)} }});
+            const {{ setTimeout }} = window;
+            window.setTimeout = (call, ms) => {{ window.pauseMs = ms; return setTimeout(call, 50); }};
+        }}""")
+        browser.wait_for("window.pauseMs > 0", WAIT_SECONDS_MAX)
+        assert (browser.value("pauseMs") > 1000) == is_hidden
+    browser.wait_for("!document.getElementById('gone').hidden", WAIT_SECONDS_MAX)
+    assert browser.value("document.title") == "! MadKV m.0"
 
 
 def test_the_page_works_behind_a_proxy_under_a_path(browser: Browser) -> None:

@@ -1,8 +1,9 @@
 "use strict";
-// Polls this node for the cluster status once a second while the page is visible. The response is untrusted:
+// Polls this node for the cluster status once a second. The response is untrusted:
 // it reaches the page as textContent and attribute values, never as markup.
 
 const PERIOD_MS = 1000, TIMEOUT_MS = 6000, WINDOW_S = 600, GAP_S = 20;
+const HIDDEN_PERIOD_MS = 10000; // A tab in the background still shows its title.
 // Behind a proxy the page addresses that other nodes advertise may be unreachable.
 const HAS_LINKS = location.protocol === "http:" && location.pathname === "/";
 const byId = (id) => document.getElementById(id);
@@ -225,10 +226,9 @@ function show(view) {
   const keyOf = (event) => [event.what, event.group, event.node, event.by, event.term, Math.round(event.at / 2000)].join("|");
   const unique = [...new Map(view.events.map((event) => [keyOf(event), event])).values()];
   sync(byId("events"), unique, keyOf, "event", (row, parts, event) => showEvent(view, row, parts, event));
-  document.title = `${view.well ? "" : "! "}MadKV ${view.here}`;
 }
 
-let lastSeen = null, timer = null, isPolling = false;
+let lastView = null, lastSeen = null, timer = null, isPolling = false;
 
 async function poll() {
   if (isPolling) return;
@@ -238,7 +238,8 @@ async function poll() {
   try {
     const response = await fetch("cluster.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!response.ok) throw new Error(`status ${response.status}`);
-    show(await response.json());
+    lastView = await response.json();
+    show(lastView);
     lastSeen = new Date();
     setText(live, "live");
     setAttribute(live, "class", "live on");
@@ -253,9 +254,11 @@ async function poll() {
     gone.hidden = false;
   }
   for (const id of ["store", "all"]) byId(id).classList.toggle("stale", !gone.hidden);
+  document.title = `${gone.hidden && lastView.well ? "" : "! "}MadKV ${lastView?.here ?? ""}`;
   isPolling = false;
   clearTimeout(timer);
-  if (!document.hidden) timer = setTimeout(poll, Math.max(100, PERIOD_MS - (performance.now() - started)));
+  const periodMs = document.hidden ? HIDDEN_PERIOD_MS : PERIOD_MS;
+  timer = setTimeout(poll, Math.max(100, periodMs - (performance.now() - started)));
 }
 
 document.addEventListener("visibilitychange", () => { if (!document.hidden) poll(); });
