@@ -3,16 +3,20 @@
 A script performs only steps that the page offers, so its result is an ordinary session, which can be rewound and saved.
 """
 
+import re
 from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
 from itertools import pairwise
 
 import attrs
 
+from madkv.raft.core import Role
 from madkv.raft.messages import Append, PreVote, Vote
 from tools.lab.journal import LEADER
 from tools.lab.lab import Lab
 from tools.lab.script import Script
-from tools.lab.session import Session
+from tools.lab.session import BadSession, Session
 from tools.sim.trace.events import Kind
 
 
@@ -24,8 +28,8 @@ class Scenario:
     title: str
     replicas: int
     script: Callable[[Script], None]
-    is_goal_reached: Callable[[Lab], bool]
-    """Examines the run's history, so it stays true as the run continues."""
+    goal: Callable[[Lab], bool]
+    """Whether all that the lesson says has happened. It examines the history, so it stays true as the run continues."""
     situation: str
     instructions: tuple[str, ...]
     """Each [name] stands for one click on the replica or button of that name; `[name] ×2` for two."""
@@ -40,9 +44,50 @@ class Scenario:
 
     def prepare(self) -> Session:
         """Run the script. Raises BadSession if modified replica code prevents the situation."""
-        script = Script(Session(1, self.replicas, (), 0, self.compaction, self.name))
-        self.script(script)
-        return script.lab.session
+        return _prepared(self).lab.session
+
+    def is_goal_reached(self, lab: Lab) -> bool:
+        """Return whether a run has reached the goal from the prepared situation, which the lesson presupposes."""
+        checkpoints = _checkpoints(self)
+        return bool(checkpoints) and lab.session.continues(checkpoints[0]) and self.goal(lab)
+
+    def way_back(self, lab: Lab) -> tuple[int, Session] | None:
+        """Return the number of the instruction at which a run deviated from the guide, and the session just before it.
+
+        Return None if the run follows the guide so far, or has reached the goal in another way.
+        """
+        checkpoints, session = _checkpoints(self), lab.session
+        if not checkpoints or self.is_goal_reached(lab):
+            return None
+        if session.continues(checkpoints[0]) and checkpoints[-1].continues(session):
+            return None
+        completed = sum(session.continues(checkpoint) for checkpoint in checkpoints[1:-1])
+        return completed + 1, checkpoints[completed]
+
+
+def clicks_of(instruction: str) -> list[str]:
+    """Return the names of the replicas and buttons that an instruction says to click on."""
+    return [name for name, count in re.findall(r"\[(.+?)\](?: ×(\d))?", instruction) for _ in range(int(count or 1))]
+
+
+def _prepared(scenario: Scenario) -> Script:
+    script = Script(Session(1, scenario.replicas, (), 0, scenario.compaction, scenario.name))
+    scenario.script(script)
+    return script
+
+
+@cache
+def _checkpoints(scenario: Scenario) -> list[Session]:
+    """Follow the guide exactly. Return the prepared session, and the session after each instruction."""
+    checkpoints = []
+    with suppress(BadSession):  # Modified replicas may not get that far, but their sessions must still be shown.
+        script = _prepared(scenario)
+        checkpoints.append(script.lab.session)
+        for instruction in scenario.instructions:
+            for name in clicks_of(instruction):
+                script.click(name)
+            checkpoints.append(script.lab.session)
+    return checkpoints
 
 
 def _has_happened(lab: Lab, replica: str, kind: Kind, index: int) -> bool:
@@ -66,9 +111,12 @@ def _split_vote(script: Script) -> None:
 
 
 def _is_split_vote_resolved(lab: Lab) -> bool:
+    """Return whether term 1 had no leader, and a later term got one without the user expiring a timeout."""
     candidates = {state.voted_for for state in lab.trace.states if state.term == 1 and state.voted_for}
-    terms_led = {state.term for state in lab.trace.states if state.role == LEADER}
-    return len(candidates) > 1 and bool(terms_led) and 1 not in terms_led
+    first = next((state for state in lab.trace.states if state.role == LEADER), None)
+    if len(candidates) < 2 or first is None or first.term == 1:
+        return False
+    return not any(step.action == "time out" and 0 < step.at_ms * 1_000_000 < first.at_ns for step in lab.session.steps)
 
 
 SPLIT_VOTE = Scenario(
@@ -138,12 +186,14 @@ def _stale_leader(script: Script) -> None:
 
 
 def _is_stale_read_prevented(lab: Lab) -> bool:
-    """Return whether S1 rejected a read sent while it was still a leader, and another read returned the new value."""
+    """Return whether S1 stepped down by itself and refused an earlier read, and another read returned the new value."""
     states = [state for state in lab.trace.states if state.lane.name == "S1"]
-    deposed_ns = next((new.at_ns for old, new in pairwise(states) if old.role == LEADER != new.role), 0)
+    deposed = next((new for old, new in pairwise(states) if old.role == LEADER != new.role), None)
+    if deposed is None or (deposed.role, deposed.term) != (Role.FOLLOWER.value, 1):
+        return False
     reads = [request for request in lab.requests if request.operation.value is None]
     return any(
-        read.is_refused and read.machine.number == 0 and read.operation.called_ns < deposed_ns for read in reads
+        read.is_refused and read.machine.number == 0 and read.operation.called_ns < deposed.at_ns for read in reads
     ) and any(read.operation.result == b"2" for read in reads)
 
 
@@ -253,7 +303,7 @@ SNAPSHOT = Scenario(
         "Press [Next milestone]. The leader cannot send entry 2, so it sends InstallSnapshot.",
         "Press [Next milestone] and watch the log of S3 and its value of x.",
     ),
-    "S3 has the current value of x without having seen the writes. It replaced its log and state with the snapshot, "
+    "S3 got the value of x without the writes that led to it. It replaced its log and state with the snapshot, "
     "and ordinary replication resumes from there (section 7).",
     compaction=True,
 )
@@ -297,8 +347,8 @@ MEMBERSHIP = Scenario(
         "Select [S3] and press [Cut power].",
         "Select [S1], press [Client writes], then [Next milestone] ×2.",
     ),
-    "Two of the original five replicas committed a write. Membership changes one voter at a time, so every quorum of "
-    "the old configuration overlaps every quorum of the new one (Ongaro's dissertation, section 4.1).",
+    "A minority of the original five replicas committed a write. Membership changes one voter at a time, so every "
+    "quorum of the old configuration overlaps every quorum of the new one (Ongaro's dissertation, section 4.1).",
 )
 
 SCENARIOS = {each.name: each for each in (SPLIT_VOTE, LOST_ENTRY, STALE_LEADER, FIGURE_8, SNAPSHOT, MEMBERSHIP)}

@@ -1,6 +1,7 @@
 """Builds a session from Python, by performing steps and running until a condition holds."""
 
 from collections.abc import Callable
+from itertools import combinations
 
 import attrs
 
@@ -10,6 +11,21 @@ from tools.lab.lab import Lab, core_of
 from tools.lab.session import BadSession, Session, Step
 
 WAIT_MS_MAX = 10_000
+BUTTONS = {
+    "Client writes": "write",
+    "Client reads": "read",
+    "Time out": "time out",
+    "Cut power": "lose power",
+    "Kill process": "crash",
+    "Restart": "restart",
+    "Isolate": "cut",
+    "Reconnect": "mend",
+    "Stall disk": "hang disk",
+    "Resume disk": "free disk",
+    "Remove voter": "remove voter",
+    "Add voter": "add voter",
+}
+"""The action of each button that the page has for a replica."""
 
 
 class Script:
@@ -17,11 +33,26 @@ class Script:
 
     def __init__(self, session: Session) -> None:
         self.lab = Lab(session)
+        self._selected = 1
 
     def do(self, action: str, *arguments: int) -> None:
         """Perform a step now."""
         session = self.lab.session
         self.lab.advance(attrs.evolve(session, steps=(*session.steps, Step(session.ends_ms, action, arguments))))
+
+    def click(self, name: str) -> None:
+        """Do what the page does for a click on a replica, on one of BUTTONS, or on "Next milestone"."""
+        if name == "Next milestone":
+            self.lab.seek(self.lab.session, milestones_only=True)
+        elif name not in BUTTONS:
+            self._selected = int(name.removeprefix("S"))
+        elif BUTTONS[name] in ("cut", "mend"):
+            for one, other in combinations(range(1, self.lab.session.replicas + 1), 2):
+                is_down = (one - 1, other - 1) in self.lab.network.cut
+                if self._selected in (one, other) and is_down == (BUTTONS[name] == "mend"):
+                    self.do(BUTTONS[name], one, other)
+        else:
+            self.do(BUTTONS[name], self._selected)
 
     def run_until(self, condition: Callable[[], object]) -> None:
         """Run until the first millisecond at which the condition holds. Raises BadSession if it never does."""

@@ -1,5 +1,6 @@
 """The page's view of a run, as JSON data: replicas, messages in flight, client requests and recent events."""
 
+import json
 from collections import defaultdict
 from typing import Any
 
@@ -10,11 +11,11 @@ from tools.lab.explain import blockers, vote_objections, why_pending
 from tools.lab.lab import Lab, core_of
 from tools.lab.network import Flight
 from tools.lab.scenarios import SCENARIOS
+from tools.lab.session import encode_session
 from tools.sim.group import Machine
 from tools.sim.trace.events import LogEntry, State
 
 EVENTS_SHOWN = 60
-REQUESTS_SHOWN = 8
 TIMEOUT_TICKS_MAX = 2 * ELECTION_TICKS
 
 
@@ -25,10 +26,9 @@ def view_of(lab: Lab) -> dict[str, Any]:
     pairs: dict[str, dict[str, str | None]] = defaultdict(dict)
     for state in lab.trace.states:
         name = state.lane.name
-        kept = {at: entry for at, entry in logs[name].items() if state.first_index <= at <= state.last_index}
-        states[name], logs[name] = state, kept | {entry.index: entry for entry in state.log}
+        states[name] = state
+        logs[name] |= {entry.index: entry for entry in state.log}
         pairs[name] |= dict(state.pairs)
-    scenario = SCENARIOS.get(lab.session.scenario)
     return {
         "now": round(lab.world.now * 1000),
         "replicas": [
@@ -43,7 +43,11 @@ def view_of(lab: Lab) -> dict[str, Any]:
                 "stable": state.stable_index,
                 "first": state.first_index,
                 "last": state.last_index,
-                "log": [[entry.index, entry.term, entry.text] for entry in logs[name].values()],
+                "log": [
+                    [index, entry.term, entry.text]
+                    for index, entry in sorted(logs[name].items())
+                    if state.first_index <= index <= state.last_index
+                ],
                 "pairs": [pair for pair in pairs[name].items() if pair[1] is not None],
                 "hangs": machine.disk.hangs,
                 **_election_state(lab, machine),
@@ -53,14 +57,24 @@ def view_of(lab: Lab) -> dict[str, Any]:
         ],
         "messages": [_message(flight) for flight in lab.network.flights.values()],
         "cut": sorted([one + 1, other + 1] for one, other in lab.network.cut if one < other),
-        "calls": [
-            f"{request}: {request.response or why_pending(lab, request)}" for request in lab.requests[-REQUESTS_SHOWN:]
-        ],
+        "calls": [f"{request}: {request.response or why_pending(lab, request)}" for request in lab.requests],
         "events": [[entry.at_ms, entry.text, entry.is_milestone] for entry in lab.journal.entries[-EVENTS_SHOWN:]],
         "reasons": blockers(lab),
         "hasFailed": lab.failure is not None,
-        "isGoalReached": scenario is not None and scenario.is_goal_reached(lab),
+        **_guide_state(lab),
     }
+
+
+def _guide_state(lab: Lab) -> dict[str, Any]:
+    """Return whether the run has reached its scenario's goal, and where to go back to if it deviates from the guide."""
+    scenario = SCENARIOS.get(lab.session.scenario)
+    if scenario is None:
+        return {"isGoalReached": False, "wayBack": None}
+    way_back = scenario.way_back(lab)
+    if way_back is None:
+        return {"isGoalReached": scenario.is_goal_reached(lab), "wayBack": None}
+    step, session = way_back
+    return {"isGoalReached": False, "wayBack": {"step": step, "session": json.loads(encode_session(session))}}
 
 
 def _election_state(lab: Lab, machine: Machine) -> dict[str, Any]:
