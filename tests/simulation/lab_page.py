@@ -9,7 +9,18 @@ from tests.monitor.browser import START_SECONDS_MAX, Browser
 LAPTOP = 1366, 650
 """The viewport of a browser on a 1366 x 768 screen."""
 PHONE = 390, 700
-KEY_CODES = {"Tab": 9, "Enter": 13, " ": 32, "ArrowLeft": 37, "ArrowRight": 39, "ArrowDown": 40, "n": 78, "u": 85}
+KEY_CODES = {
+    "Tab": 9,
+    "Enter": 13,
+    " ": 32,
+    "End": 35,
+    "Home": 36,
+    "ArrowLeft": 37,
+    "ArrowRight": 39,
+    "ArrowDown": 40,
+    "n": 78,
+    "u": 85,
+}
 IS_VISIBLE = """(target) => {
     const { left, top, bottom } = target.getBoundingClientRect();
     return [top + 2, bottom - 2].every((y) => target.contains(document.elementFromPoint(left + 8, y)));
@@ -43,6 +54,43 @@ class Page(Browser):
 
     def wait_until_idle(self):
         self.wait("page.isRunning || !document.querySelector('[aria-busy=true]')")
+
+    def wait_for_next_load(self, navigate):
+        self.value("window.isStale = true")
+        navigate()
+        self.wait("!window.isStale && !!document.querySelector('.node') && !document.querySelector('[aria-busy=true]')")
+
+    def reload(self):
+        self.wait_for_next_load(lambda: self.call("Page.reload"))
+
+    def load_afresh(self, url):
+        """Load the page as in a new tab, which has kept no session."""
+        self.open("about:blank")
+        self.wait("location.href === 'about:blank'")
+        script = self.call("Page.addScriptToEvaluateOnNewDocument", source="sessionStorage.clear()")
+        self.wait_for_next_load(lambda: self.open(url))
+        self.call("Page.removeScriptToEvaluateOnNewDocument", **script)
+
+    def follow(self, fragment):
+        """Change the end of the laboratory's address. Return the notice."""
+        assert self.value("location.hash.slice(1)") != fragment.removeprefix("#"), "a browser would do nothing"
+        change = f"location.hash = {json.dumps(fragment)}"
+        self.value(f"new Promise((done) => {{ addEventListener('hashchange', () => done()); {change} }})")
+        self.wait_until_idle()
+        return self.value("element('notice').textContent")
+
+    def open_file(self, path):
+        """Choose a file as after a click on Open. Return the notice."""
+        self.value("window.isChosen = false; element('file').addEventListener('change', () => (isChosen = true))")
+        file_input = self.call("Runtime.evaluate", expression="element('file')")["result"]["objectId"]
+        self.call("DOM.setFileInputFiles", objectId=file_input, files=[str(path)])
+        self.wait("isChosen")
+        self.wait_until_idle()
+        return self.value("element('notice').textContent")
+
+    def click_on(self, *names):
+        for name in names:
+            self.click(named(name))
 
     def click(self, target):
         self.value(f"{target}.scrollIntoView({{ block: 'nearest' }})")
@@ -78,6 +126,11 @@ class Page(Browser):
 
     def is_visible(self, target):
         return self.value(f"({IS_VISIBLE})({target})")
+
+    @property
+    def moment(self):
+        """The session, and its state at the time that is shown."""
+        return self.value("[page.session, page.state]")
 
     @property
     def now(self):

@@ -4,12 +4,13 @@ import json
 import re
 import signal
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.monitor.browser import START_SECONDS_MAX
 from tests.processes import Process
-from tests.simulation.lab_page import FINAL_STATES, LAPTOP, PHONE, Page, css, named
+from tests.simulation.lab_page import FINAL_STATES, IS_VISIBLE, LAPTOP, PHONE, Page, css, named
 from tests.waiting import wait_until
 from tools.lab.scenarios import SCENARIOS
 
@@ -34,12 +35,26 @@ def page(browser_and_url):
     page, url = browser_and_url
     page.errors.clear()
     page.look(*LAPTOP, "light")
-    page.value("window.isStale = true")
-    page.open(url)
-    page.wait("!window.isStale && !!document.querySelector('.node') && page.state !== null")
+    page.load_afresh(url)
     page.go_to(500)
     yield page
     assert page.errors == []
+
+
+def clicks_of_guide(page, first_step=1):
+    """Return the names that the instructions on the page say to click on."""
+    instructions = page.value("[...element('instructions').children].map((step) => step.innerHTML)")
+    steps = re.findall(r"<kbd>(.+?)</kbd>(?: ×(\d))?", "".join(instructions[first_step - 1 :]))
+    return [target for target, count in steps for _ in range(int(count or 1))]
+
+
+def save(page, directory):
+    page.call("Page.setDownloadBehavior", behavior="allow", downloadPath=str(directory))
+    page.click(named("Save"))
+    saved = directory / "raft-session.json"
+    # Chromium renames the file when the download is complete.
+    wait_until(saved.exists, seconds=START_SECONDS_MAX)
+    return saved
 
 
 # --- Keyboard -------------------------------------------------------------------------------------------------------
@@ -132,7 +147,41 @@ def test_on_a_phone_ring_actions_newest_event_and_time_controls_fit_on_one_scree
         assert page.value("document.documentElement.scrollWidth") <= width
 
 
-# --- Scenarios and sessions -----------------------------------------------------------------------------------------
+def test_every_entry_of_a_long_log_can_be_reached_with_the_keyboard_and_read_in_full(page, tmp_path):
+    writes = [{"at": 500 + 100 * number, "do": "write", "replica": 1} for number in range(30)]
+    changes = [
+        {"at": 4000, "do": "remove voter", "replica": 5},
+        {"at": 5000, "do": "add voter", "replica": 5},
+    ]
+    (tmp_path / "long.json").write_text(
+        json.dumps(SESSION | {"steps": [*SESSION["steps"], *writes, *changes], "ends": 7000})
+    )
+    page.open_file(tmp_path / "long.json")
+    page.go_to(7000)
+    texts = page.value(
+        "[...document.querySelectorAll('#moment tbody td:nth-child(2)')].map((cell) => cell.lastChild.data)"
+    )
+    members = ["{1,2,3,4}", "{1,2,3,4}; learners: {5}", "{1,2,3,4,5}"]
+    assert texts == ["no-op", *(f"x = {value}" for value in range(1, 31)), *members]
+    assert page.requests == 30
+    for size in (PHONE, LAPTOP):
+        page.look(*size, "light")
+        is_whole = "(cell) => cell.scrollWidth <= cell.clientWidth && cell.scrollHeight <= cell.clientHeight"
+        assert page.value(f"[...document.querySelectorAll('#moment td')].every({is_whole})")
+    oldest, newest = (css(f"#moment tbody tr:{which}-child .entry") for which in ("first", "last"))
+    assert page.is_visible(newest) and not page.is_visible(oldest)
+    page.tab_to(css("#moment"))
+    page.press("Home")
+    page.wait(f"({IS_VISIBLE})({oldest})")  # Scrolling is animated.
+    page.click_on("S1", "Client writes", "Next milestone")
+    assert page.is_visible(oldest), "a new entry does not take the reader away"
+    page.tab_to(css("#moment"))
+    page.press("End")
+    page.wait(f"({IS_VISIBLE})({newest})")
+    assert page.is_visible(css("#moment thead b"))
+
+
+# --- Scenarios ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
@@ -140,17 +189,39 @@ def test_a_scenario_reaches_its_goal_with_the_last_of_at_most_ten_clicks(page, n
     """The clicks are read from the instructions on the page."""
     page.choose(name)
     assert page.is_visible(css("#instructions"))
-    instructions = page.value("element('instructions').innerHTML")
-    steps = re.findall(r"<kbd>(.+?)</kbd>(?: ×(\d))?", instructions)
-    clicks = [target for target, count in steps for _ in range(int(count or 1))]
+    clicks = clicks_of_guide(page)
     assert len(clicks) <= 10
     assert not FINAL_STATES[name](page.value("page.state.replicas"))
     for target in clicks:
-        assert page.text("#lesson") == ""
+        assert page.text("#lesson") == "" and "Go back" not in page.text("#guide")
         page.click(named(target))
     assert FINAL_STATES[name](page.value("page.state.replicas"))
     assert page.text("#lesson") == SCENARIOS[name].lesson and page.is_visible(css("#lesson"))
     page.keep_pictures(name)
+
+
+def test_the_guide_offers_to_go_back_after_an_early_run_and_can_then_be_finished(page):
+    page.choose("stale-leader")
+    page.value("element('speed').value = '1'")
+    page.click(named("Run"))
+    page.wait("page.state.replicas[0].role !== 'leader'")
+    page.click(named("Pause"))
+    assert "Go back to step 1" in page.text("#guide") and page.is_visible(css("#rejoin"))
+    page.keep_pictures("deviation")
+    page.click_on("Go back to step 1", *clicks_of_guide(page))
+    assert page.text("#lesson") == SCENARIOS["stale-leader"].lesson
+
+
+def test_going_back_keeps_the_steps_that_were_followed(page):
+    """test_lab_guides.py deviates at every step of every scenario."""
+    page.choose("figure-8")
+    page.click_on("S1", "Cut power", "S2", "Restart")
+    assert "Go back to step 2" in page.text("#guide")
+    page.click_on("Go back to step 2", *clicks_of_guide(page, first_step=2))
+    assert page.text("#lesson") == SCENARIOS["figure-8"].lesson
+
+
+# --- Files, links and reloads ---------------------------------------------------------------------------------------
 
 
 def test_a_session_begun_from_a_scenario_is_saved_opened_and_traced(page, tmp_path):
@@ -162,21 +233,14 @@ def test_a_session_begun_from_a_scenario_is_saved_opened_and_traced(page, tmp_pa
     page.wait_until_idle()
     final = page.value("page.state")
     assert final["isGoalReached"]
-    page.call("Page.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
-    page.click(named("Save"))
-    saved = tmp_path / "raft-session.json"
-    # Chromium renames the file when the download is complete.
-    wait_until(saved.exists, seconds=START_SECONDS_MAX)
+    saved = save(page, tmp_path)
     page.click(named("Start over"))
     assert page.value("page.state") == prepared
     page.choose("3")
     page.click(named("Undo"))
     assert page.value("page.state") == prepared
 
-    file_input = page.call("Runtime.evaluate", expression="element('file')")["result"]["objectId"]
-    page.call("DOM.setFileInputFiles", objectId=file_input, files=[str(saved)])
-    page.wait("page.state.now === 0")
-    page.go_to(final["now"])
+    page.open_file(saved)
     assert page.value("page.state") == final
     assert page.text("#lesson") == SCENARIOS["snapshot"].lesson
 
@@ -185,19 +249,97 @@ def test_a_session_begun_from_a_scenario_is_saved_opened_and_traced(page, tmp_pa
     page.wait("document.title.startsWith('Laboratory session') && document.querySelectorAll('#rows li').length > 9")
 
 
+def test_a_file_opens_at_the_moment_at_which_it_was_saved_also_from_the_command_line(page, tmp_path):
+    page.click_on("S1", "Client writes", "Next milestone", "Next milestone", "Cut power")
+    page.go_to(page.now - 30)
+    moment, saved = page.moment, save(page, tmp_path)
+    page.choose("3")
+    assert page.open_file(saved) == ""
+    assert page.moment == moment
+    saved.write_text(saved.read_text(), encoding="utf-16")
+    with Process([sys.executable, "-m", "tools.lab", str(saved), "open=no"]) as server:
+        page.load_afresh(server.wait_for(r"(http://\S+)")[1])
+        assert page.moment == moment
+
+
+def test_a_file_saved_by_version_0_11_0_opens_at_its_end(page):
+    """That release did not save the time that was shown. The file has a scenario that was played to its goal."""
+    path = Path(__file__).with_name("lab_session_32571830.json")
+    assert page.open_file(path).startswith("✓")
+    assert (page.now, page.text("#lesson")) == (json.loads(path.read_text())["ends"], SCENARIOS["stale-leader"].lesson)
+
+
+def test_a_file_opens_however_an_editor_has_formatted_it(page, tmp_path):
+    text = json.dumps(SESSION | {"ends": 700}, indent=4)
+    files = {
+        "900 KB": text.ljust(900_000).encode(),
+        "byte order mark and CRLF": text.replace("\n", "\r\n").encode("utf-8-sig"),
+        "UTF-16": text.encode("utf-16"),
+    }
+    for name, content in files.items():
+        page.go_to(500)
+        (tmp_path / name).write_bytes(content)
+        assert (page.open_file(tmp_path / name), page.now) == ("", 700), name
+
+
+def test_a_file_that_cannot_be_opened_gets_a_message_with_the_cause_and_changes_nothing(page, tmp_path):
+    causes = {
+        "it is empty": "",
+        "it is not JSON": json.dumps(SESSION)[:-1],
+        "it has no steps": "null",
+        "`at` must be an integer": SESSION | {"at": "noon"},
+        "`madkv` must be a version": SESSION | {"madkv": "<b>"},
+        "S1 is already running. It was made with MadKV 0.2.9": SESSION
+        | {"madkv": "0.2.9", "steps": [{"at": 0, "do": "restart", "replica": 1}]},
+        "at most 2000 steps": SESSION | {"steps": SESSION["steps"] * 2001},
+        "the limit of 10 MB": " " * 10_000_001,
+        "the limit of 160 KB": SESSION | {"steps": SESSION["steps"] * 21_000},  # 900 KB
+    }
+    moment, path = page.moment, tmp_path / "lab.json"
+    for cause, content in causes.items():
+        path.write_text(content if isinstance(content, str) else json.dumps(content))
+        notice = page.open_file(path)
+        assert cause in notice and "lab.json" in notice
+        assert page.moment == moment
+    page.errors[:] = [error for error in page.errors if "status of 400" not in error]
+
+
+@pytest.mark.parametrize("beginning", ["file", "free play", "scenario", "link"])
+def test_a_reload_continues_the_session_at_the_same_time(page, beginning):
+    if beginning == "link":
+        page.click(named("Link"))
+    elif beginning != "file":
+        page.choose({"free play": "3", "scenario": "lost-entry"}[beginning])
+    page.click_on("S1", "Client writes", "Next milestone", "Cut power")
+    page.go_to(page.now - 1)
+    moment, setup = page.moment, page.value("element('setup').value")
+    page.click(named("Start over"))
+    start = page.moment
+    page.click(named("Undo"))
+    page.reload()
+    assert (page.moment, page.value("element('setup').value")) == (moment, setup)
+    page.click(named("Start over"))
+    assert page.moment == start
+    page.click(named("Undo"))
+
+
+def test_an_address_opens_what_it_names_each_time_that_it_is_pasted(page):
+    page.click(named("Link"))
+    for fragment in (page.value("location.hash"), "#lost-entry"):
+        page.choose("3")
+        page.follow(fragment)
+        moment = page.moment
+        page.click_on("S1", "Cut power")
+        page.follow(fragment)
+        assert (page.moment, page.value("location.hash")) == (moment, fragment)
+
+
 def test_a_link_opens_a_session_and_a_damaged_one_gets_a_message(page):
     """tests/site has more cases, in the site's copy of this page."""
     page.choose("figure-8")
     page.click(named("Link"))
     link, state = page.value("[location.href, page.state]")
-
-    def load(url):
-        page.open("about:blank")
-        page.wait("location.href === 'about:blank'")
-        page.open(url)
-        page.wait("!!document.querySelector('.node') && !document.querySelector('[aria-busy=true]')")
-
-    load(link)
+    page.load_afresh(link)
     assert page.value("page.state") == state
-    load(link[:-20])
+    page.load_afresh(link[:-20])
     assert "This link is damaged" in page.text("#notice") and page.now == 0

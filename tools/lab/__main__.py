@@ -1,5 +1,6 @@
 """Open the Raft laboratory: a page on which you drive simulated replicas and inject faults."""
 
+import json
 import os
 import sys
 import webbrowser
@@ -36,11 +37,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error(f"port must be 0 to 65535, not {options.port}")
     initial_session = b"null"
     if options.file is not None:
-        initial_session = options.file.read_bytes()
+        content = options.file.read_bytes()
         try:
-            read_session(initial_session)
+            read_session(content)
         except BadSession as error:
             parser.error(f"{options.file}: {error}")
+        initial_session = json.dumps(json.loads(content)).encode()  # The page expects UTF-8.
     reactor: Any = installed
     try:
         port = reactor.listenTCP(options.port, LabSite(initial_session), interface="127.0.0.1")

@@ -32,10 +32,11 @@ FILES = {
     "/keyboard.js": (PAGE / "keyboard.js", SCRIPT),
     "/panels.js": (PAGE / "panels.js", SCRIPT),
     "/links.js": (PAGE / "links.js", SCRIPT),
+    "/files.js": (PAGE / "files.js", SCRIPT),
     "/backend.js": (PAGE / "backend.js", SCRIPT),
     "/page.js": (PAGE / "page.js", SCRIPT),
 }
-"""The static files. The base style sheet and the log table are shared with trace pages."""
+"""The static files. The base style sheet, the colours and the log table's heading are shared with trace pages."""
 BODY_BYTES_MAX = 1 << 19
 LOOPBACK_HOST = re.compile(rb"(localhost|127\.0\.0\.1|\[::1\])(:\d{1,5})?", re.IGNORECASE)
 POLICY = b"content-security-policy"

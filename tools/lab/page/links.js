@@ -5,7 +5,11 @@
 
 const LINK_PREFIX = "session=";
 const LINK_CHARACTERS_MAX = 32_000;
-const LINK_JSON_BYTES_MAX = 160_000; // enough for a session with the most steps
+const SESSION_BYTES_MAX = 160_000; // as JSON without white space: enough for a session with the most steps
+
+const isTime = (at) => Number.isInteger(at) && at >= 0;
+// The version appears in a message, so a link must not be able to put a sentence there.
+const isVersion = (version) => /^\d[\w.+]{0,19}$/.test(version);
 
 const transform = (content, stream) => new Blob([content]).stream().pipeThrough(stream);
 
@@ -28,8 +32,7 @@ async function decodeLink(fragment) {
     const json = await inflate(Uint8Array.from(atob(base64), (character) => character.charCodeAt(0)));
     if (json === null) throw tooLarge;
     const { session, at, version } = JSON.parse(json);
-    // The version appears in a message, so a link must not be able to put a sentence there.
-    if (!Number.isInteger(at) || at < 0 || !/^\d[\w.+]{0,19}$/.test(version)) throw damaged;
+    if (!isTime(at) || !isVersion(version)) throw damaged;
     return { session, at, version };
   } catch (error) {
     throw error === tooLarge ? tooLarge : damaged;
@@ -40,7 +43,7 @@ async function decodeLink(fragment) {
 async function inflate(bytes) {
   const reader = transform(bytes, new DecompressionStream("deflate")).getReader();
   const chunks = [];
-  for (let size = 0; size <= LINK_JSON_BYTES_MAX; size += chunks.at(-1).length) {
+  for (let size = 0; size <= SESSION_BYTES_MAX; size += chunks.at(-1).length) {
     const { done, value } = await reader.read();
     if (done) return new Blob(chunks).text();
     chunks.push(value);

@@ -9,6 +9,7 @@ const SESSION_MS_MAX = 300_000;
 const page = {
   guides: Object.create(null), // by scenario name, which may come from a link
   version: "", // of MadKV
+  file: null, // the JSON value of the file that the server was started with
   origin: null, // the session and time that "Start over" returns to
   session: null,
   undoStack: [],
@@ -80,7 +81,12 @@ async function undo() {
 // `setup` is the session's entry in the menu.
 const begin = (session, at, setup) => loadUndoably({ ...session }, at, { session, at, setup });
 const reset = () => begin(page.origin.session, page.origin.at, page.origin.setup);
-const beginSaved = (session) => begin(session, 0, "");
+
+// Return to the point at which the run deviated from its scenario's guide.
+async function rejoinGuide() {
+  const session = page.state.wayBack?.session;
+  if (session) await loadUndoably(session, session.ends, page.origin);
+}
 
 async function beginSetup(setup) {
   if (setup in page.guides) {
@@ -93,7 +99,7 @@ async function beginSetup(setup) {
 
 async function chooseSetup(setup) {
   await beginSetup(setup);
-  history.replaceState(null, "", setup in page.guides ? `#${setup}` : location.pathname);
+  if (setup in page.guides) setFragment(setup);
 }
 
 // Apply an action to a selection now. This discards the steps that were recorded after the current time.
@@ -177,8 +183,10 @@ function render(state) {
     notify("✓ The scenario has reached its goal. The guide explains the result.");
   }
   if (!page.isRunning || state.now < page.state.now) page.animatedMs = state.now;
+  if (state !== page.state) setFragment("");
   page.state = state;
   page.session.ends = Math.max(page.session.ends, state.now);
+  keepSession();
   if (state.now === SESSION_MS_MAX) notify("A session ends after five simulated minutes.");
   if (state.hasFailed || state.now === SESSION_MS_MAX) setRunning(false);
   element("time").max = page.session.ends;
@@ -188,50 +196,112 @@ function render(state) {
   renderLogs(state);
   renderSelection(state, page.selection);
   renderLesson(state.isGoalReached ? page.guides[page.session.scenario].lesson : "");
+  renderDeviation(state.wayBack);
   page.ring.render(state, page.selection);
   page.ring.move(page.animatedMs);
 }
 
-// --- Files and controls ------------------------------------------------------------------------------------------------
+// --- Reloads, files and links ------------------------------------------------------------------------------------------
 
-function save() {
-  const link = make("a");
-  link.href = URL.createObjectURL(new Blob([JSON.stringify(page.session, null, 1)], { type: "application/json" }));
-  link.download = "raft-session.json";
-  link.click();
-  URL.revokeObjectURL(link.href);
+// The tab's storage always has the session, and a reload continues it. The address has a fragment only as long as the
+// page shows exactly what that names. So a reload never returns to an earlier link, and pasting one is always a change.
+
+function setFragment(fragment) {
+  // Browsers limit how often a page may change its address.
+  if (location.hash.slice(1) !== fragment) history.replaceState(null, "", fragment ? `#${fragment}` : location.pathname);
 }
 
-async function openFile(input) {
-  const text = await input.files[0].text();
-  input.value = ""; // Otherwise choosing the same file again would fire no event.
-  await post("view", { session: text }); // The server validates the whole file.
-  await beginSaved(JSON.parse(text));
-}
+// If the server is started again with another file, that file takes the place of the kept session.
+const storageKey = () => `madkv session ${JSON.stringify(page.file)}`;
 
-// Open what the address names after its "#": a scenario, or a session.
-async function followLink() {
-  const fragment = location.hash.slice(1);
-  if (fragment in page.guides) return beginSetup(fragment);
-  if (!fragment) return;
-  const { session, at, version } = await decodeLink(fragment);
-  const versions = version === page.version ? "" : `It was made with MadKV ${version}, and this is ${page.version}.`;
+function keepSession() {
   try {
-    await post("view", { session: JSON.stringify(session) });
+    sessionStorage.setItem(storageKey(), JSON.stringify({ session: page.session, at: page.state.now, origin: page.origin }));
+    onbeforeunload = null;
+  } catch {
+    onbeforeunload = (event) => event.preventDefault(); // The storage is blocked or full, so ask before a reload.
+  }
+}
+
+function keptSession() {
+  try {
+    return JSON.parse(sessionStorage.getItem(storageKey()));
+  } catch {
+    return null; // The storage is blocked.
+  }
+}
+
+async function restoreSession() {
+  const kept = keptSession();
+  if (!kept) return;
+  await loadUndoably(kept.session, kept.at, kept.origin).catch((error) => {
+    throw new Error(`The session from before the reload cannot be replayed: ${error.message}.`);
+  });
+}
+
+const currentMoment = () => ({ session: page.session, at: page.state.now, version: page.version });
+
+// Show the moment that `read` returns from a file or a link. `source` names that in messages.
+async function openMoment(source, read) {
+  let versions = "";
+  try {
+    const { session = null, at, version = page.version } = await read();
+    if (version !== page.version) versions = `It was made with MadKV ${version}, and this is ${page.version}.`;
+    const json = JSON.stringify(session);
+    if (new Blob([json]).size > SESSION_BYTES_MAX) {
+      throw new Error(`it is larger than the limit of ${SESSION_BYTES_MAX / 1000} KB, not counting white space`);
+    }
+    await post("view", { session: json }); // This validates the steps after `at` too.
     await begin(session, Math.min(at, session.ends), "");
   } catch (error) {
-    throw new Error(`The session in this link cannot be replayed: ${error.message}. ${versions}`);
+    throw new Error(`The session in ${source} cannot be replayed: ${error.message}. ${versions}`);
   }
-  if (versions) notify(`The session in this link may take another course here. ${versions}`);
+  if (versions) notify(`The session in ${source} may take another course here. ${versions}`);
+}
+
+function openFile(input) {
+  const [file] = input.files;
+  input.value = ""; // Otherwise choosing the same file again would fire no event.
+  return openMoment(file.name, async () => decodeFile(await readFile(file)));
+}
+
+// Open what an address names after its "#": a scenario, or a session.
+async function followLink(address) {
+  const fragment = new URL(address).hash.slice(1);
+  if (!fragment) return;
+  if (fragment in page.guides) return chooseSetup(fragment);
+  const moment = await decodeLink(fragment);
+  await openMoment("this link", () => moment);
+  setFragment(fragment);
+}
+
+// Show the first session that there is and that can be replayed. Report the first one that cannot.
+async function openFirstSession() {
+  const sources = [
+    () => followLink(location.href),
+    restoreSession,
+    () => page.file && openMoment("the file", () => decodeFile(page.file)),
+    () => beginSetup("5"),
+  ];
+  let failure = null;
+  for (const open of sources) {
+    try {
+      if (!page.state) await open();
+    } catch (error) {
+      failure ??= error;
+    }
+  }
+  if (failure) throw failure;
 }
 
 async function shareLink() {
-  const fragment = await encodeLink({ session: page.session, at: page.state.now, version: page.version });
-  history.replaceState(null, "", `#${fragment}`);
+  setFragment(await encodeLink(currentMoment()));
   // A page has a clipboard only on HTTPS and on localhost.
   const isCopied = await navigator.clipboard?.writeText(location.href).then(() => true, () => false);
   notify(isCopied ? "Copied a link to this moment of the session." : "The address bar now has a link to this moment of the session.");
 }
+
+// --- Controls ----------------------------------------------------------------------------------------------------------
 
 function bindControls() {
   const commands = {
@@ -241,14 +311,15 @@ function bindControls() {
     milestone: paused(() => seek("milestone")),
     undo: paused(undo),
     reset: paused(reset),
-    save: () => enqueue(save),
+    rejoin: paused(rejoinGuide),
+    save: () => enqueue(() => saveFile(currentMoment())),
     link: paused(shareLink),
     open: () => element("file").click(),
   };
   const on = (id, type, handler) => element(id).addEventListener(type, ({ target }) => handler(target));
   for (const [id, command] of Object.entries(commands)) on(id, "click", command);
   bindShortcuts({ " ": commands.play, ArrowLeft: commands.back, ArrowRight: commands.step, n: commands.milestone, u: commands.undo });
-  addEventListener("hashchange", paused(followLink));
+  addEventListener("hashchange", ({ newURL }) => paused(followLink)(newURL));
   on("file", "change", paused(openFile));
   on("setup", "change", ({ value }) => paused(chooseSetup)(value));
   on("time", "input", ({ value }) => goTo(Number(value)));
@@ -263,15 +334,11 @@ function bindControls() {
 enqueue(async () => {
   readColours();
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => (readColours(), render(page.state)));
-  const [guides, version, saved] = await Promise.all(["scenarios", "version", "opened"].map(get));
+  const [guides, version, file = null] = await Promise.all(["scenarios", "version", "opened"].map(get));
   Object.assign(page.guides, guides);
-  page.version = version;
+  Object.assign(page, { version, file });
   element("scenarios").append(...Object.entries(page.guides).map(([name, { title }]) => new Option(title, name)));
   bindControls();
   requestAnimationFrame(animate);
-  try {
-    await followLink();
-  } finally {
-    if (!page.state) await (saved ? beginSaved(saved) : beginSetup("5"));
-  }
+  await openFirstSession();
 });

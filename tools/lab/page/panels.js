@@ -5,26 +5,43 @@
 const element = (id) => document.getElementById(id);
 const formatTime = (ms) => (ms / 1000).toFixed(3);
 
-// Replace the lines of a list, unless they are unchanged: that would disturb scrolling and text selection.
-function renderList(id, lines, placeholder) {
-  const list = element(id);
-  const items = lines.length ? lines : [make("li", "placeholder", placeholder)];
-  if (items.length === list.children.length && items.every((item, at) => item.isEqualNode(list.children[at]))) return;
-  list.replaceChildren(...items);
-  list.scrollTop = 0;
+const drawnFrom = new WeakMap(); // for each child that `renderChildren` has made, its item as JSON
+
+// Give an element one child for each item, and return whether any has changed. The child of an unchanged item is kept:
+// replacing it would disturb scrolling and text selection, and a long log would take too long to draw in every frame.
+function renderChildren(id, items, makeChild) {
+  const parent = element(id);
+  const children = [...parent.children];
+  let hasChanged = children.length !== items.length;
+  items.forEach((item, at) => {
+    const json = JSON.stringify(item);
+    if (drawnFrom.get(children[at]) === json) return;
+    const child = makeChild(item);
+    drawnFrom.set(child, json);
+    if (children[at]) children[at].replaceWith(child);
+    else parent.append(child);
+    hasChanged = true;
+  });
+  for (const surplus of children.slice(items.length)) surplus.remove();
+  return hasChanged;
+}
+
+function renderLines(id, lines, placeholder) {
+  const items = lines.length ? lines.map((text) => ["", text]) : [["placeholder", placeholder]];
+  if (renderChildren(id, items, ([className, text]) => make("li", className, text))) element(id).scrollTop = 0;
+}
+
+function eventLine([at, text, isMilestone]) {
+  const line = make("li", isMilestone ? "milestone" : "", make("time", "", formatTime(at)), make("span", "", text));
+  line.dataset.at = at;
+  return line;
 }
 
 // The newest request and the newest event come first, so they are visible without scrolling.
 function renderLists({ reasons, calls, events }) {
-  const line = (text) => make("li", "", text);
-  renderList("reasons", reasons.map(line), "Nothing is blocked.");
-  renderList("calls", calls.map(line).reverse(), "No client requests yet.");
-  const lines = events.map(([at, text, isMilestone]) => {
-    const item = make("li", isMilestone ? "milestone" : "", make("time", "", formatTime(at)), make("span", "", text));
-    item.dataset.at = at;
-    return item;
-  });
-  renderList("events", lines.reverse(), "");
+  renderLines("reasons", reasons, "Nothing is blocked.");
+  renderLines("calls", [...calls].reverse(), "No client requests yet.");
+  if (renderChildren("events", [...events].reverse(), eventLine)) element("events").scrollTop = 0;
 }
 
 // --- Guide -------------------------------------------------------------------------------------------------------------
@@ -45,6 +62,12 @@ function renderLesson(text) {
   if (lesson.textContent === text) return;
   lesson.textContent = text;
   if (text) lesson.closest(".scrolls").scrollTop = lesson.offsetTop; // Only the panel: the user may be watching a log.
+}
+
+function renderDeviation(wayBack) {
+  element("deviation").hidden = !wayBack;
+  const label = wayBack ? `Go back to step ${wayBack.step}` : "";
+  if (element("rejoin").textContent !== label) element("rejoin").textContent = label; // A screen reader repeats each change.
 }
 
 // --- Selection ---------------------------------------------------------------------------------------------------------
@@ -99,23 +122,43 @@ function describeReplica({ name, role, term, isVoter, chances }) {
   return `Would vote for ${name} now: ${voters("") || "no one"}.${refusals.join("")}`;
 }
 
-// --- Logs. `logTable` is shared with trace pages, and reads its data through these four globals. -----------------------
+// --- Logs --------------------------------------------------------------------------------------------------------------
 
-const trace = { entries: [] };
-const stateAt = (replica) => replica;
-const pairsAt = (replica) => new Map(replica.pairs);
-const logAt = (replica) => replica.positions;
+// "PUT x 1" becomes "x = 1", and "voters: S1, S2; learners: S3" becomes "{1,2}; learners: {3}".
+function abbreviate(command) {
+  const asSet = (names) => `{${names.match(/\d/g)}}`;
+  return command.replace(/^PUT (\S+) (\S+)$/, "$1 = $2").replace("voters: ", "").replace(/S\d(, S\d)*/g, asSet);
+}
 
-// "PUT x 1" becomes "x = 1", and "voters: S1, S2" becomes "{1,2}".
-const abbreviate = (command) =>
-  command.startsWith("voters") ? `{${command.match(/\d+/g)}}` : command.replace(/^PUT (\S+) (\S+)$/, "$1 = $2");
+// Return what a replica's cell in a row of the table shows, in the form that `makeCell` takes.
+function cellOf({ first, log, isUp, committed, stable }, index) {
+  if (index < first) return { className: "gone", text: "in a snapshot" };
+  if (index - first >= log.length) return { text: "" };
+  const [, term, text] = log[index - first];
+  const flags = [isUp && index <= committed && "committed", index > stable && "unsafe"].filter(Boolean);
+  return { className: ["entry", ...flags].join(" "), text, term, colour: colourOfTerm(term) };
+}
 
+function makeCell({ className, text, term, colour }) {
+  if (!term) return make("td", className, text);
+  const cell = make("td", className, make("b", "", String(term)), abbreviate(text));
+  cell.style.setProperty("--term", colour);
+  cell.title = `term ${term}: ${text}`;
+  return cell;
+}
+
+// The values that clients would read at a replica.
+function valuesCell({ isUp, pairs }) {
+  const text = pairs.map(([key, value]) => `${key} = ${value}`).join(", ") || "none";
+  return make("td", "pairs", isUp ? text : "");
+}
+
+// The logs side by side, with each replica's state above and its state machine below.
 function renderLogs({ replicas }) {
-  trace.entries = replicas.flatMap((replica) => replica.log);
-  for (const entry of trace.entries) entry[2] = abbreviate(entry[2]);
-  for (const replica of replicas) {
-    replica.positions = [];
-    for (const entry of replica.log) replica.positions[entry[0]] = trace.entries.indexOf(entry);
-  }
-  element("moment").replaceChildren(logTable(replicas));
+  const row = (heading, cells) => make("tr", "", make("th", "", String(heading)), ...cells);
+  const length = Math.max(...replicas.map((replica) => replica.last));
+  const rows = Array.from({ length }, (_, at) => [at + 1, replicas.map((replica) => cellOf(replica, at + 1))]);
+  element("replicas").replaceChildren(row("entry", replicas.map((replica) => replicaCell(replica, replica))));
+  renderChildren("entries", rows, ([index, cells]) => row(index, cells.map(makeCell)));
+  element("values").replaceChildren(row("keys", replicas.map(valuesCell)));
 }
