@@ -54,8 +54,9 @@ class Ring {
     const body = draw("circle", group, { class: "body", r: RADIUS.node });
     const lines = [-12, 6, 23].map((dy, line) => draw("text", group, { class: `line${line}`, y: dy }));
     const votes = draw("g", group, {});
+    const fault = draw("text", group, { class: "fault", y: RADIUS.timer + 6 });
     onPress(group, () => select({ replica }));
-    return { group, timer, body, lines, votes };
+    return { group, timer, body, lines, votes, fault };
   }
 
   render(state, selection) {
@@ -84,7 +85,9 @@ class Ring {
   renderNode(node, replica, state, isSelected) {
     const flags = [isSelected && "selected", replica.hangs && "stalled", !replica.isVoter && "removed"];
     node.group.setAttribute("class", ["node", replica.role, ...flags.filter(Boolean)].join(" "));
-    node.group.setAttribute("aria-label", `${replica.name}, ${replica.role}, term ${replica.term}`);
+    const fault = replica.hangs ? "disk stalled" : "";
+    node.fault.textContent = fault;
+    node.group.setAttribute("aria-label", [replica.name, replica.role, `term ${replica.term}`, fault].filter(Boolean).join(", "));
     node.body.style.fill = replica.role === "down" ? "" : colourOfTerm(replica.term);
     const texts = [replica.name, replica.role, replica.isVoter ? `term ${replica.term}` : "removed"];
     node.lines.forEach((line, at) => (line.textContent = texts[at]));
