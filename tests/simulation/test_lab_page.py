@@ -181,6 +181,51 @@ def test_every_entry_of_a_long_log_can_be_reached_with_the_keyboard_and_read_in_
     assert page.is_visible(css("#moment thead b"))
 
 
+# --- Why nothing happens. test_lab_explanations.py has more cases. --------------------------------------------------
+
+
+def readable_reasons(page):
+    """Return the lines of the panel that can be read in full without scrolling."""
+    return page.value(f"[...element('reasons').children].filter({IS_VISIBLE}).map((line) => line.innerText)")
+
+
+def test_a_lost_quorum_is_explained_with_the_cut_links_before_and_after_the_leader_steps_down(page):
+    page.click_on("S3", "Isolate", "S4", "Isolate", "S5", "Isolate")
+    for at_ms, role in [(500, "leader"), (5000, "pre-candidate")]:
+        page.go_to(at_ms)
+        assert page.text("#replicas small").startswith(role)
+        lines = readable_reasons(page)
+        assert lines == page.value("page.state.reasons")
+        assert lines[0].startswith("No quorum can be reached") and "Cut links: all those of S3, S4 and S5" in lines
+    page.keep_pictures("lost-quorum")
+
+
+def test_the_explanation_of_a_stalled_disk_agrees_with_the_ring_and_the_logs(page):
+    page.click_on("S2", "Stall disk", "S1")
+    for _ in range(2):
+        page.click_on("Client writes")
+        page.go_to(page.now + 500)
+    reasons = " ".join(readable_reasons(page))
+    assert "S2 does not acknowledge entries 2 to 3 yet: not on its disk" in reasons
+    assert "disk stalled" in page.value(f"{named('S2')}.textContent")
+    assert "commit index 3" in page.text("#replicas td:nth-of-type(2)") and "does not tell S2" not in reasons
+    looks_dotted = """(cell) => {
+        const { borderStyle, borderColor, backgroundColor } = getComputedStyle(cell);
+        return borderStyle === "dotted" && borderColor !== backgroundColor;
+    }"""
+    cells = "[...document.querySelectorAll('#entries td:nth-of-type(2)')]"
+    assert page.value(f"{cells}.map({looks_dotted})") == [False, True, True]
+    page.keep_pictures("stalled-disk")
+
+
+def test_next_milestone_stops_where_a_membership_change_lapses_and_the_page_says_why(page):
+    page.click_on("S2", "Cut power", "S3", "Cut power", "S5", "Remove voter", "Next milestone")
+    (line,) = readable_reasons(page)
+    assert line.startswith("The removal of S5 has lapsed") and "no reply from S2" in line
+    assert line in page.text("#events li")
+    page.keep_pictures("lapsed-change")
+
+
 # --- Scenarios ------------------------------------------------------------------------------------------------------
 
 
