@@ -58,7 +58,24 @@ def test_stalled_disks_of_a_majority_block_writes_but_not_heartbeats():
 def test_a_replica_with_a_stalled_disk_is_not_said_to_vote():
     student = Student(Session(2, 3, (), 0))
     student.do("hang disk", 3)
-    assert student.replica(1)["chances"] == [["S2", ""], ["S3", "its disk is stalled, so it cannot store a vote"]]
+    assert student.replica(1)["chances"] == (
+        "Would vote for S1 now: S2. Not S3: it cannot store a vote on its stalled disk."
+    )
+    student.links("cut", 1, 2, 3)
+    assert student.replica(1)["chances"] == "Would vote for S1 now: no one. Not S2 or S3: each is unreachable."
+
+
+def test_an_election_in_progress_is_not_said_to_await_a_timeout():
+    student = Student(Session(2, 3, (), 0))
+    assert "when an election timeout expires" in student.blockers
+    student.do("time out", 1)
+    assert "when an election timeout expires" not in student.blockers
+
+
+def test_a_cut_off_minority_is_named():
+    student = led_by_s1(3)
+    student.links("cut", 3, 1, 2)
+    assert student.view["reasons"] == ["S1 cannot reach S3. The other voters are still a quorum"]
 
 
 # --- Membership changes -----------------------------------------------------------------------------------------------

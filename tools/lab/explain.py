@@ -1,7 +1,8 @@
 """Explains a lack of progress: why there is no leader, an entry is uncommitted, or a request has no response."""
 
+import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import combinations
 
 from madkv.raft.bounds import ELECTION_TICKS
@@ -36,7 +37,7 @@ def blockers(lab: Lab) -> list[str]:
         others = ". The other voters are still a quorum" if can_commit else ""
         lines.append(f"With a stalled disk, {_listed(stalled)} can store neither entries nor votes{others}")
     for machine, core in quorums.cores.items():
-        why_not = _refusals(lab, machine, core) if core.role is Role.PRE_CANDIDATE else ""
+        why_not = _refusals(_voters_by_objection(lab, machine, core)) if core.role is Role.PRE_CANDIDATE else ""
         lines += [f"{machine} {wait.text}{why_not}" for wait in waits_of(core, lab.group.machines, lab.name)]
         lines += _about_queued_writes(machine, core)
     return lines
@@ -48,7 +49,9 @@ def _why_no_write_commits(lab: Lab, quorums: Quorums) -> Iterator[str]:
     leader = next((each for each in quorums.leaders if each.machine is lab.group.leader), None)
     winners = f"{_listed(electable, 'or')} can win it" if electable else ""
     if electable and leader is None:
-        yield f"{NO_LEADER}. There is no leader. {winners}, and it starts when an election timeout expires"
+        is_running = any(quorums.cores[machine].role is not Role.FOLLOWER for machine in electable)
+        when = "" if is_running else ", and it starts when an election timeout expires"
+        yield f"{NO_LEADER}. There is no leader. {winners}{when}"
     elif electable and leader is not None:
         yield f"{NO_LEADER}. {winners}. The leader, {leader.machine}, {_shortfall(lab, leader)}"
     elif leader is not None:
@@ -69,8 +72,8 @@ def _shortfall(lab: Lab, support: Support) -> str:
     has = f"only {_listed(map(lab.name, support.present))}" if support.present else "none"
     text = f"needs {support.quorum} of {voters}, but can count on {has}"
     for obstacle in Obstacle:
-        if names := [lab.name(member) for member, why in support.absent.items() if why is obstacle]:
-            text += f". {obstacle.value}: {_listed(names)}"
+        if members := support.kept_away_by(obstacle):
+            text += f". {obstacle.value}: {_listed(map(lab.name, members))}"
     return text
 
 
@@ -87,7 +90,7 @@ def _cut_links(lab: Lab) -> str:
 
 
 def _about_leader(lab: Lab, quorums: Quorums, support: Support) -> Iterator[str]:
-    """Explain why a replica still considers itself the leader, or is about to stop."""
+    """Explain what hinders a leader, and why it still considers itself one, or is about to stop."""
     machine, core = support.machine, quorums.cores[support.machine]
     newest = max(each.term for each in quorums.cores.values())
     if core.term < newest and (support.lacking or quorums.is_outdated(machine)):
@@ -97,6 +100,8 @@ def _about_leader(lab: Lab, quorums: Quorums, support: Support) -> Iterator[str]
     elif support.lacking and core.elapsed >= ELECTION_TICKS and core.peers_may_be_writing:
         why = "its own disk has been slow, so it allows the others as much time to answer, up to 20 s"
         yield f"{machine} does not step down yet: {why} (CheckQuorum)"
+    if not support.lacking and (cut_off := support.kept_away_by(Obstacle.CUT_OFF)):
+        yield f"{machine} cannot reach {_listed(map(lab.name, cut_off))}. The other voters are still a quorum"
     if not core.is_voter:
         yield f"{machine} is removing itself: it does not count its own copies, and steps down once that is committed"
     if core.leading is not None and core.leading.successor is not None:
@@ -109,14 +114,6 @@ def _about_queued_writes(machine: Machine, core: RaftCore) -> Iterator[str]:
     if (queued := machine.replica._proposals.queued) and core.commit_index < core.log.last_index:
         why = f"it collects writes for one entry until entry {core.log.last_index} is committed (batching)"
         yield f"{machine} does not append {count(len(queued), 'write')} yet: {why}"
-
-
-def _refusals(lab: Lab, candidate: Machine, core: RaftCore) -> str:
-    """Say who would refuse a candidate, with one sentence for each reason."""
-    voters = defaultdict(list)
-    for name, why in vote_objections(lab, candidate, core):
-        voters[why].append(name)
-    return "".join(f". Not {', '.join(names)}: {why}" for why, names in voters.items() if why)
 
 
 def _listed(things: Iterable[object], conjunction: str = "and") -> str:
@@ -140,9 +137,25 @@ def why_pending(lab: Lab, request: ClientRequest) -> str:
     return "pending"
 
 
-def vote_objections(lab: Lab, candidate: Machine, core: RaftCore) -> list[list[str]]:
-    """Return each other voter's name and why it would refuse the candidate now. The reason is empty if it would not."""
-    objections = []
+def chances(lab: Lab, candidate: Machine, core: RaftCore) -> str:
+    """Say who would vote for a replica now, and who would not."""
+    voters = _voters_by_objection(lab, candidate, core)
+    return f"Would vote for {candidate} now: {_listed(voters.get('', ['no one']))}{_refusals(voters)}."
+
+
+def _refusals(voters: Mapping[str, Sequence[str]]) -> str:
+    """Return one sentence for each objection."""
+    text = ""
+    for why, names in voters.items():
+        if why:
+            reason = re.sub("^it ", "each ", why) if len(names) > 1 else why
+            text += f". Not {_listed(names, 'or')}: {reason}"
+    return text
+
+
+def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore) -> dict[str, list[str]]:
+    """Group the other voters by why they would refuse the candidate now. The reason is empty if they would not."""
+    voters = defaultdict(list)
     for machine in lab.group.machines:
         other, log = core_of(machine), core.log
         if machine is candidate or machine.member not in core.configuration.voters:
@@ -155,9 +168,9 @@ def vote_objections(lab: Lab, candidate: Machine, core: RaftCore) -> list[list[s
         elif other.role is Role.LEADER:
             why = f"it leads term {other.term}"
         elif fault is Obstacle.STALLED:
-            why = "its disk is stalled, so it cannot store a vote"
+            why = "it cannot store a vote on its stalled disk"
         else:
             request = PreVote(core.member, other.member, core.term, core.term + 1, log.last_index, log.last_term)
             why = objection(other, request, lab.name)
-        objections.append([str(machine), why])
-    return objections
+        voters[why].append(str(machine))
+    return voters

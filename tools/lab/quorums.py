@@ -42,6 +42,10 @@ class Support:
         """How many more voters it would need."""
         return max(0, self.quorum - len(self.present))
 
+    def kept_away_by(self, obstacle: Obstacle) -> list[Member]:
+        """Return the voters that are absent for this reason."""
+        return [member for member, why in self.absent.items() if why is obstacle]
+
 
 class Quorums:
     """The support that each running replica has at one moment."""

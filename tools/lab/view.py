@@ -7,7 +7,7 @@ from typing import Any
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Append, Heartbeat, HeartbeatReply, PreVote, PreVoteReply, Vote, VoteReply
-from tools.lab.explain import blockers, vote_objections, why_pending
+from tools.lab.explain import blockers, chances, why_pending
 from tools.lab.lab import Lab, core_of
 from tools.lab.network import Flight
 from tools.lab.scenarios import SCENARIOS
@@ -81,12 +81,12 @@ def _election_state(lab: Lab, machine: Machine) -> dict[str, Any]:
     """Return a replica's election timer, the votes it has received, and who would vote for it."""
     core = core_of(machine)
     if core is None:
-        return {"timer": None, "votes": [], "chances": []}
+        return {"timer": None, "votes": [], "chances": ""}
     votes = core._votes if core.role is Role.CANDIDATE else core._pre_votes
     return {
         "timer": _timer(lab, machine, core),
         "votes": [[member.replica + 1, granted] for member, granted in sorted(votes.items())],
-        "chances": vote_objections(lab, machine, core),
+        "chances": chances(lab, machine, core),
     }
 
 

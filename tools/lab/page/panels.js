@@ -116,10 +116,7 @@ function describeReplica({ name, role, term, isVoter, chances }) {
   if (role === "leader") return `${name} is the leader of term ${term}.`;
   if (!isVoter) return `${name} has been removed from the group${role === "down" ? " and is down" : ""}.`;
   if (role === "down") return `${name} is down.`;
-  const voters = (reason) => chances.flatMap(([voter, why]) => (why === reason ? [voter] : [])).join(", ");
-  const reasons = [...new Set(chances.map(([, why]) => why))].filter(Boolean);
-  const refusals = reasons.map((why) => ` Not ${voters(why)}: ${why}.`);
-  return `Would vote for ${name} now: ${voters("") || "no one"}.${refusals.join("")}`;
+  return chances;
 }
 
 // --- Logs --------------------------------------------------------------------------------------------------------------
