@@ -72,6 +72,17 @@ def test_an_election_in_progress_is_not_said_to_await_a_timeout():
     assert "when an election timeout expires" not in student.blockers
 
 
+def test_a_stalled_disk_prevents_votes_but_neither_pre_votes_nor_a_candidacy():
+    student = led_by_s1(5)
+    student.do("hang disk", 2)
+    for replica in (1, 4, 5):
+        student.do("lose power", replica)
+    student.run_until(lambda: "(S2, S3)" in student.blockers)
+    assert "Not S2" not in student.blockers
+    student.do("hang disk", 3)
+    assert "none can win an election" in student.blockers
+
+
 def test_a_cut_off_minority_is_named():
     student = led_by_s1(3)
     student.links("cut", 3, 1, 2)
@@ -93,9 +104,9 @@ def test_a_removal_lapses_without_a_quorum_of_the_new_voters():
     student = led_by_s1(3)
     student.do("lose power", 2)
     student.do("remove voter", 3)
-    assert "S1 does not append the removal of S3 yet: it has no reply from S2" in student.blockers
-    assert lapse_of(student).startswith(
-        "The removal of S3 has lapsed: S1 waited for an election timeout, but it has no"
+    assert "S1 does not append the removal of S3 yet: it waits for replies" in student.blockers
+    assert lapse_of(student) == (
+        "The removal of S3 has lapsed: S1 waited in vain for replies from a majority of the new voters (none from S2)"
     )
     student.do("remove voter", 2)
     student.run_until(lambda: student.lab.changes[-1].is_over)
@@ -108,7 +119,7 @@ def test_an_addition_lapses_if_the_new_voter_is_silent():
     student.run_until(lambda: student.lab.changes[-1].is_over)
     student.do("lose power", 3)
     student.do("add voter", 3)
-    assert lapse_of(student).endswith("S3 has not answered its heartbeat, and a new voter must")
+    assert lapse_of(student).endswith("S1 waited in vain for a reply from S3, which a new voter must give")
 
 
 def test_a_change_lapses_with_its_leader():
@@ -126,12 +137,31 @@ def test_a_change_lapses_if_the_next_leader_lacks_its_entry():
     assert lapse_of(student).endswith("its entry, 2, was not committed, and the next leader did not have it")
 
 
+def test_a_replica_that_has_missed_its_removal_is_said_to_count_the_old_voters():
+    student = led_by_s1(3)
+    student.links("cut", 3, 1, 2)
+    student.do("remove voter", 3)
+    student.run_until(lambda: "only 1 of 3 voters (S3)" in student.blockers)
+    assert "S3 lacks the entry that removes it, so it still counts the old voters" in student.blockers
+
+
 def test_a_change_may_restore_a_quorum():
     student = led_by_s1(4)
     student.do("remove voter", 4)
     student.do("lose power", 4)
     student.do("hang disk", 3)
     assert student.blockers.startswith(f"{NO_QUORUM_YET}. The leader, S1, needs 3 of 4 voters")
+    assert writes_commit(student, 1)
+
+
+def test_an_addition_may_restore_a_quorum_before_the_new_voter_is_a_learner():
+    student = led_by_s1(3)
+    student.do("remove voter", 3)
+    student.run_until(lambda: student.lab.changes[-1].is_over)
+    student.do("add voter", 3)
+    student.wait(100)
+    student.do("hang disk", 1)
+    assert student.blockers.startswith(NO_QUORUM_YET)
     assert writes_commit(student, 1)
 
 
@@ -188,6 +218,8 @@ def assert_agrees_with_the_replicas(view):
         assert any(
             each["role"] == "leader" and each["stable"] < int(first) <= each["last"] for each in replicas.values()
         )
+    for granted, refused in re.findall(r"PreVotes of only .*?\((.*?)\)(.*)", text):
+        assert set(granted.split(", ")).isdisjoint(re.findall(r"S\d", " ".join(re.findall(r"Not .*?:", refused)))), text
     for some, voters in re.findall(r"only (\d) of (\d) voter", text):
         assert 2 * int(some) <= int(voters), text
     if all(each["role"] != "leader" for each in replicas.values()):

@@ -221,7 +221,7 @@ def test_the_explanation_of_a_stalled_disk_agrees_with_the_ring_and_the_logs(pag
 def test_next_milestone_stops_where_a_membership_change_lapses_and_the_page_says_why(page):
     page.click_on("S2", "Cut power", "S3", "Cut power", "S5", "Remove voter", "Next milestone")
     (line,) = readable_reasons(page)
-    assert line.startswith("The removal of S5 has lapsed") and "no reply from S2" in line
+    assert line.startswith("The removal of S5 has lapsed") and "none from S2" in line
     assert line in page.text("#events li")
     page.keep_pictures("lapsed-change")
 
@@ -366,6 +366,37 @@ def test_a_reload_continues_the_session_at_the_same_time(page, beginning):
     page.click(named("Start over"))
     assert page.moment == start
     page.click(named("Undo"))
+
+
+@pytest.mark.parametrize("way", ["from another page", "pasted", "menu"])
+def test_undo_brings_back_a_replaced_session_even_after_a_reload(page, way):
+    page.choose("3")
+    page.click_on("Next milestone", "S1", "Client writes")
+    moment, address = page.moment, page.value("location.href")
+    if way == "from another page":
+        page.open("about:blank")
+        page.wait("location.href === 'about:blank'")
+        page.wait_for_next_load(lambda: page.open(f"{address}#split-vote"))
+    elif way == "pasted":
+        page.follow("#split-vote")
+    else:
+        page.choose("5")
+    page.click(named("Next milestone"))
+    page.reload()
+    assert page.moment != moment
+    page.click(named("Undo"))
+    assert page.moment == moment
+
+
+def test_a_list_keeps_its_place_during_a_run(page):
+    page.choose("3")
+    page.click_on("S1", "Time out", *["Client writes"] * 12)
+    calls = page.value("page.state.calls")
+    page.value("element('calls').scrollTop = 40")
+    page.click(named("Run"))
+    page.wait(f"JSON.stringify(page.state.calls) !== JSON.stringify({json.dumps(calls)})")
+    page.click(named("Pause"))
+    assert page.value("element('calls').scrollTop") == 40
 
 
 def test_an_address_opens_what_it_names_each_time_that_it_is_pasted(page):

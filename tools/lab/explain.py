@@ -34,10 +34,15 @@ def blockers(lab: Lab) -> list[str]:
     for leader in quorums.leaders:
         lines += _about_leader(lab, quorums, leader)
     if stalled := [machine for machine in quorums.cores if machine.disk.hangs]:
-        others = ". The other voters are still a quorum" if can_commit else ""
+        has_voter = any(machine.member in lab.configuration.voters for machine in stalled)
+        others = ". The other voters are still a quorum" if can_commit and has_voter else ""
         lines.append(f"With a stalled disk, {_listed(stalled)} can store neither entries nor votes{others}")
     for machine, core in quorums.cores.items():
-        why_not = _refusals(_voters_by_objection(lab, machine, core)) if core.role is Role.PRE_CANDIDATE else ""
+        if core.is_voter and machine.member not in lab.configuration.members:
+            lines.append(f"{machine} lacks the entry that removes it, so it still counts the old voters")
+        why_not = ""
+        if core.role is Role.PRE_CANDIDATE:
+            why_not = _refusals(_voters_by_objection(lab, machine, core, is_pre=True))
         lines += [f"{machine} {wait.text}{why_not}" for wait in waits_of(core, lab.group.machines, lab.name)]
         lines += _about_queued_writes(machine, core)
     return lines
@@ -55,13 +60,13 @@ def _why_no_write_commits(lab: Lab, quorums: Quorums) -> Iterator[str]:
     elif electable and leader is not None:
         yield f"{NO_LEADER}. {winners}. The leader, {leader.machine}, {_shortfall(lab, leader)}"
     elif leader is not None:
-        verdict = NO_QUORUM_YET if any(change.wait for change in lab.changes) else NO_QUORUM
+        verdict = NO_QUORUM_YET if any(change.is_awaited for change in lab.changes) else NO_QUORUM
         yield f"{verdict}. The leader, {leader.machine}, {_shortfall(lab, leader)}"
     elif quorums.contenders:
         closest = min(quorums.contenders, key=lambda contender: contender.lacking)
         yield f"{NO_QUORUM}. {closest.machine} comes closest to being elected. It {_shortfall(lab, closest)}"
     else:
-        yield f"{NO_QUORUM}. Every voter is down or has a stalled disk, so none can start an election"
+        yield f"{NO_QUORUM}. Every voter is down or has a stalled disk, so none can win an election"
     if lab.network.cut:
         yield f"Cut links: {_cut_links(lab)}"
 
@@ -139,7 +144,7 @@ def why_pending(lab: Lab, request: ClientRequest) -> str:
 
 def chances(lab: Lab, candidate: Machine, core: RaftCore) -> str:
     """Say who would vote for a replica now, and who would not."""
-    voters = _voters_by_objection(lab, candidate, core)
+    voters = _voters_by_objection(lab, candidate, core, is_pre=False)
     return f"Would vote for {candidate} now: {_listed(voters.get('', ['no one']))}{_refusals(voters)}."
 
 
@@ -153,21 +158,26 @@ def _refusals(voters: Mapping[str, Sequence[str]]) -> str:
     return text
 
 
-def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore) -> dict[str, list[str]]:
-    """Group the other voters by why they would refuse the candidate now. The reason is empty if they would not."""
+def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore, *, is_pre: bool) -> dict[str, list[str]]:
+    """Group the other voters by why they would refuse the candidate now. The reason is empty if they would not.
+
+    A PreVote needs no disk, and counts once it has been granted.
+    """
     voters = defaultdict(list)
     for machine in lab.group.machines:
         other, log = core_of(machine), core.log
         if machine is candidate or machine.member not in core.configuration.voters:
             continue
         fault = fault_between(lab, candidate, machine)
-        if other is None:
+        if is_pre and machine.member in core._pre_votes:
+            why = ""
+        elif other is None:
             why = "it is down"
         elif fault is Obstacle.CUT_OFF:
             why = "it is unreachable"
         elif other.role is Role.LEADER:
             why = f"it leads term {other.term}"
-        elif fault is Obstacle.STALLED:
+        elif fault is Obstacle.STALLED and not is_pre:
             why = "it cannot store a vote on its stalled disk"
         else:
             request = PreVote(core.member, other.member, core.term, core.term + 1, log.last_index, log.last_term)

@@ -40,11 +40,16 @@ class VoterChange:
         return f"{'addition' if self._is_added else 'removal'} of {self._machine}"
 
     @property
+    def is_awaited(self) -> bool:
+        """Whether the leader may still append the change."""
+        return not self.is_over and not self._index
+
+    @property
     def wait(self) -> str:
         """A sentence that says which replies the leader awaits before it appends the change, or ""."""
-        if self.is_over or self._index or self._pending is None:
+        if not self.is_awaited or self._pending is None:
             return ""
-        return f"{self._leader} does not append the {self} yet: {self._silence(self._pending)}"
+        return f"{self._leader} does not append the {self} yet: it waits for {self._awaited(self._pending)}"
 
     def update(self) -> None:
         """Note how far the change has come. Call this after every simulation step, until it is over."""
@@ -59,7 +64,7 @@ class VoterChange:
             if self._pending is None or self._pending.is_confirmed(core, core.progress):
                 self._end(f"{self._leader} was busy with a transfer of its leadership, or with another change")
             else:
-                self._end(f"{self._leader} waited for an election timeout, but {self._silence(self._pending)}")
+                self._end(f"{self._leader} waited in vain for {self._awaited(self._pending)}")
 
     @property
     def _is_leading(self) -> bool:
@@ -88,14 +93,14 @@ class VoterChange:
                     self._end(f"its entry, {self._index}, was not committed, and the next leader did not have it")
                 self.is_over |= index == self._index
 
-    def _silence(self, pending: PendingChange) -> str:
+    def _awaited(self, pending: PendingChange) -> str:
         """Say whose replies are missing, and why they are needed."""
         progress = self._core.progress
         peers = [self._group.machines[each.replica] for each in sorted(self._voters & progress.keys())]
         silent = [peer for peer in peers if progress[peer.member].acked_round < pending.round]
         if self._machine in silent:
-            return f"{self._machine} has not answered its heartbeat, and a new voter must"
-        return f"it has no reply from {', '.join(map(str, silent))}, and needs one from a majority of the new voters"
+            return f"a reply from {self._machine}, which a new voter must give"
+        return f"replies from a majority of the new voters (none from {', '.join(map(str, silent))})"
 
     def _end(self, why: str) -> None:
         self.is_over, self.lapse = True, f"The {self} has lapsed: {why}"

@@ -5,6 +5,7 @@
 
 const PREFETCH_MS = 100; // of real time, requested at once while running
 const SESSION_MS_MAX = 300_000;
+const UNDOS_KEPT = 10; // over a reload
 
 const page = {
   guides: Object.create(null), // by scenario name, which may come from a link
@@ -66,10 +67,14 @@ async function load(session, at, origin) {
   render(state);
 }
 
+// Return the arguments with which `load` returns to what is shown now.
+const shown = () => [page.session, page.state.now, page.origin];
+
 async function loadUndoably(session, at, origin) {
-  const previous = page.state && [page.session, page.state.now, page.origin];
+  const previous = page.state && shown();
   await load(session, at, origin);
   if (previous) page.undoStack.push(previous);
+  keepSession();
   element("undo").ariaDisabled = !page.undoStack.length;
 }
 
@@ -184,6 +189,7 @@ function render(state) {
   }
   if (!page.isRunning || state.now < page.state.now) page.animatedMs = state.now;
   if (state !== page.state) setFragment("");
+  const hasAdvanced = state.now > page.state?.now;
   page.state = state;
   page.session.ends = Math.max(page.session.ends, state.now);
   keepSession();
@@ -192,7 +198,7 @@ function render(state) {
   element("time").max = page.session.ends;
   if (page.targetMs === null) element("time").value = state.now;
   element("now").textContent = `${formatTime(state.now)} s`;
-  renderLists(state);
+  renderLists(state, hasAdvanced);
   renderLogs(state);
   renderSelection(state, page.selection);
   renderLesson(state.isGoalReached ? page.guides[page.session.scenario].lesson : "");
@@ -203,8 +209,9 @@ function render(state) {
 
 // --- Reloads, files and links ------------------------------------------------------------------------------------------
 
-// The tab's storage always has the session, and a reload continues it. The address has a fragment only as long as the
-// page shows exactly what that names. So a reload never returns to an earlier link, and pasting one is always a change.
+// The tab's storage always has the session, on top of the latest ones that Undo returns to. They are the undo stack of
+// the next page, so a reload continues the session, and a link can be undone. The address has a fragment only as long as
+// the page shows exactly what that names. So a reload never returns to an earlier link, and pasting one is always a change.
 
 function setFragment(fragment) {
   // Browsers limit how often a page may change its address.
@@ -216,28 +223,25 @@ const storageKey = () => `madkv session ${JSON.stringify(page.file)}`;
 
 function keepSession() {
   try {
-    sessionStorage.setItem(storageKey(), JSON.stringify({ session: page.session, at: page.state.now, origin: page.origin }));
+    sessionStorage.setItem(storageKey(), JSON.stringify([...page.undoStack.slice(-UNDOS_KEPT), shown()]));
     onbeforeunload = null;
   } catch {
     onbeforeunload = (event) => event.preventDefault(); // The storage is blocked or full, so ask before a reload.
   }
 }
 
-function keptSession() {
+function keptSessions() {
   try {
-    return JSON.parse(sessionStorage.getItem(storageKey()));
+    return JSON.parse(sessionStorage.getItem(storageKey())) ?? [];
   } catch {
-    return null; // The storage is blocked.
+    return []; // The storage is blocked.
   }
 }
 
-async function restoreSession() {
-  const kept = keptSession();
-  if (!kept) return;
-  await loadUndoably(kept.session, kept.at, kept.origin).catch((error) => {
+const restoreSession = () =>
+  undo().catch((error) => {
     throw new Error(`The session from before the reload cannot be replayed: ${error.message}.`);
   });
-}
 
 const currentMoment = () => ({ session: page.session, at: page.state.now, version: page.version });
 
@@ -277,6 +281,7 @@ async function followLink(address) {
 
 // Show the first session that there is and that can be replayed. Report the first one that cannot.
 async function openFirstSession() {
+  page.undoStack = keptSessions();
   const sources = [
     () => followLink(location.href),
     restoreSession,

@@ -28,7 +28,7 @@ function renderChildren(id, items, makeChild) {
 
 function renderLines(id, lines, placeholder) {
   const items = lines.length ? lines.map((text) => ["", text]) : [["placeholder", placeholder]];
-  if (renderChildren(id, items, ([className, text]) => make("li", className, text))) element(id).scrollTop = 0;
+  return renderChildren(id, items, ([className, text]) => make("li", className, text));
 }
 
 function eventLine([at, text, isMilestone]) {
@@ -37,11 +37,15 @@ function eventLine([at, text, isMilestone]) {
   return line;
 }
 
-// The newest request and the newest event come first, so they are visible without scrolling.
-function renderLists({ reasons, calls, events }) {
-  renderLines("reasons", reasons, "Nothing is blocked.");
-  renderLines("calls", [...calls].reverse(), "No client requests yet.");
-  if (renderChildren("events", [...events].reverse(), eventLine)) element("events").scrollTop = 0;
+// The newest request and the newest event come first, so they are visible without scrolling. While time advances, the user
+// may be reading further down.
+function renderLists({ reasons, calls, events }, hasAdvanced) {
+  const hasChanged = {
+    reasons: renderLines("reasons", reasons, "Nothing is blocked."),
+    calls: renderLines("calls", [...calls].reverse(), "No client requests yet."),
+    events: renderChildren("events", [...events].reverse(), eventLine),
+  };
+  for (const id in hasChanged) if (hasChanged[id] && !hasAdvanced) element(id).scrollTop = 0;
 }
 
 // --- Guide -------------------------------------------------------------------------------------------------------------
