@@ -8,6 +8,7 @@ import pytest
 
 from tests.simulation.student import Student, led_by_s1
 from tools.lab.explain import NO_LEADER, NO_QUORUM, NO_QUORUM_YET
+from tools.lab.scenarios import SPLIT_VOTE
 from tools.lab.session import BadSession, Session
 
 SETTLING_MS = 25_000
@@ -59,10 +60,18 @@ def test_a_replica_with_a_stalled_disk_is_not_said_to_vote():
     student = Student(Session(2, 3, (), 0))
     student.do("hang disk", 3)
     assert student.replica(1)["chances"] == (
-        "Would vote for S1 now: S2. Not S3: it cannot store a vote on its stalled disk."
+        "Would vote for S1 in term 1: S2. Not S3: it cannot store a vote on its stalled disk."
     )
     student.links("cut", 1, 2, 3)
-    assert student.replica(1)["chances"] == "Would vote for S1 now: no one. Not S2 or S3: each is unreachable."
+    assert student.replica(1)["chances"] == "Would vote for S1 in term 1: no one. Not S2 or S3: each is unreachable."
+
+
+def test_no_replica_is_said_to_vote_for_two_candidates_of_one_term():
+    student = Student(SPLIT_VOTE.prepare())
+    student.run_until(lambda: all(each["votedFor"] for each in student.view["replicas"] if each["role"] != "down"))
+    said = [each["chances"] for each in student.view["replicas"] if each["role"] == "candidate"]
+    first, second = (set(re.findall(r"S\d", re.search(r"in term 1: (.*?)\.", each)[1])) for each in said)
+    assert first and second and first.isdisjoint(second)
 
 
 def test_an_election_in_progress_is_not_said_to_await_a_timeout():
@@ -143,6 +152,14 @@ def test_a_replica_that_has_missed_its_removal_is_said_to_count_the_old_voters()
     student.do("remove voter", 3)
     student.run_until(lambda: "only 1 of 3 voters (S3)" in student.blockers)
     assert "S3 lacks the entry that removes it, so it still counts the old voters" in student.blockers
+
+
+def test_a_removal_that_no_running_replica_has_is_not_missed():
+    student = led_by_s1(3)
+    student.do("remove voter", 3)
+    student.run_until(lambda: len(student.lab.configuration.voters) == 2)
+    student.do("lose power", 1)
+    assert "lacks the entry" not in student.blockers
 
 
 def test_a_change_may_restore_a_quorum():

@@ -388,6 +388,23 @@ def test_undo_brings_back_a_replaced_session_even_after_a_reload(page, way):
     assert page.moment == moment
 
 
+def test_a_reload_does_not_follow_the_link_in_the_address_again(page):
+    page.choose("3")
+    moment = page.moment
+    page.follow("#split-vote")
+    page.reload()
+    page.click(named("Undo"))
+    assert page.moment == moment
+
+
+def test_a_page_that_the_browser_has_cached_continues_the_latest_session(page):
+    """Another page of the same tab may have changed the session. The local server's pages are never cached."""
+    moment = page.moment
+    revive = "dispatchEvent(new PageTransitionEvent('pageshow', { persisted: true }))"
+    page.wait_for_next_load(lambda: page.value(revive))
+    assert page.moment == moment
+
+
 def test_a_list_keeps_its_place_during_a_run(page):
     page.choose("3")
     page.click_on("S1", "Time out", *["Client writes"] * 12)

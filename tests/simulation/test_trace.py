@@ -119,7 +119,7 @@ def test_objection_names_the_rule_that_forbids_a_vote():
     vote = Vote(sender=other.member, to=core.member, term=core.term, last_index=9, last_term=9)
     assert objection(core, vote, str) == f"it follows {group[1].core.member}, the leader of that term"
     ask = PreVote(other.member, core.member, core.term, core.term + 1, 9, 9)
-    assert "still hears from its leader" in objection(core, ask, str)
+    assert "has recently heard from its leader" in objection(core, ask, str)
     core.leader = None
     assert objection(core, ask, str) == ""
     shorter = PreVote(other.member, core.member, core.term, core.term + 1, 0, 0)

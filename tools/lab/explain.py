@@ -7,7 +7,7 @@ from itertools import combinations
 
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.core import RaftCore, Role
-from madkv.raft.messages import PreVote
+from madkv.raft.messages import PreVote, Vote
 from tools.lab.lab import ClientRequest, Lab, core_of
 from tools.lab.quorums import Obstacle, Quorums, Support, fault_between
 from tools.sim.group import Machine
@@ -38,7 +38,7 @@ def blockers(lab: Lab) -> list[str]:
         others = ". The other voters are still a quorum" if can_commit and has_voter else ""
         lines.append(f"With a stalled disk, {_listed(stalled)} can store neither entries nor votes{others}")
     for machine, core in quorums.cores.items():
-        if core.is_voter and machine.member not in lab.configuration.members:
+        if core.is_voter and _is_removed(lab, quorums, machine):
             lines.append(f"{machine} lacks the entry that removes it, so it still counts the old voters")
         why_not = ""
         if core.role is Role.PRE_CANDIDATE:
@@ -113,6 +113,12 @@ def _about_leader(lab: Lab, quorums: Quorums, support: Support) -> Iterator[str]
         yield f"{machine} accepts no write while it hands its leadership to {lab.name(core.leading.successor)}"
 
 
+def _is_removed(lab: Lab, quorums: Quorums, machine: Machine) -> bool:
+    """Return whether the latest leader has removed a replica, with an entry that a running replica still has."""
+    is_held = any(core.configuration == lab.configuration for core in quorums.cores.values())
+    return is_held and machine.member not in lab.configuration.members
+
+
 def _about_queued_writes(machine: Machine, core: RaftCore) -> Iterator[str]:
     """Explain the writes that a leader has received, but that are not in its log."""
     assert machine.replica is not None
@@ -143,9 +149,10 @@ def why_pending(lab: Lab, request: ClientRequest) -> str:
 
 
 def chances(lab: Lab, candidate: Machine, core: RaftCore) -> str:
-    """Say who would vote for a replica now, and who would not."""
+    """Say who would vote for a replica and who would not, in its present election or else in one that it began now."""
     voters = _voters_by_objection(lab, candidate, core, is_pre=False)
-    return f"Would vote for {candidate} now: {_listed(voters.get('', ['no one']))}{_refusals(voters)}."
+    term = core.term if core.role is Role.CANDIDATE else core.term + 1
+    return f"Would vote for {candidate} in term {term}: {_listed(voters.get('', ['no one']))}{_refusals(voters)}."
 
 
 def _refusals(voters: Mapping[str, Sequence[str]]) -> str:
@@ -161,15 +168,15 @@ def _refusals(voters: Mapping[str, Sequence[str]]) -> str:
 def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore, *, is_pre: bool) -> dict[str, list[str]]:
     """Group the other voters by why they would refuse the candidate now. The reason is empty if they would not.
 
-    A PreVote needs no disk, and counts once it has been granted.
+    A PreVote needs no disk. What has been granted counts, whatever has happened since.
     """
-    voters = defaultdict(list)
+    voters, is_candidate = defaultdict(list), core.role is Role.CANDIDATE
     for machine in lab.group.machines:
         other, log = core_of(machine), core.log
         if machine is candidate or machine.member not in core.configuration.voters:
             continue
         fault = fault_between(lab, candidate, machine)
-        if is_pre and machine.member in core._pre_votes:
+        if (is_pre and machine.member in core._pre_votes) or (is_candidate and core._votes.get(machine.member)):
             why = ""
         elif other is None:
             why = "it is down"
@@ -179,6 +186,8 @@ def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore, *, is_pre
             why = f"it leads term {other.term}"
         elif fault is Obstacle.STALLED and not is_pre:
             why = "it cannot store a vote on its stalled disk"
+        elif is_candidate:
+            why = objection(other, Vote(core.member, other.member, core.term, log.last_index, log.last_term), lab.name)
         else:
             request = PreVote(core.member, other.member, core.term, core.term + 1, log.last_index, log.last_term)
             why = objection(other, request, lab.name)

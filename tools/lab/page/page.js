@@ -282,7 +282,9 @@ async function followLink(address) {
 // Show the first session that there is and that can be replayed. Report the first one that cannot.
 async function openFirstSession() {
   page.undoStack = keptSessions();
+  const isReload = performance.getEntriesByType("navigation")[0]?.type === "reload";
   const sources = [
+    () => isReload && restoreSession(),
     () => followLink(location.href),
     restoreSession,
     () => page.file && openMoment("the file", () => decodeFile(page.file)),
@@ -325,6 +327,8 @@ function bindControls() {
   for (const [id, command] of Object.entries(commands)) on(id, "click", command);
   bindShortcuts({ " ": commands.play, ArrowLeft: commands.back, ArrowRight: commands.step, n: commands.milestone, u: commands.undo });
   addEventListener("hashchange", ({ newURL }) => paused(followLink)(newURL));
+  // A page from the browser's back/forward cache would overwrite the session that a later page has kept.
+  addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
   on("file", "change", paused(openFile));
   on("setup", "change", ({ value }) => paused(chooseSetup)(value));
   on("time", "input", ({ value }) => goTo(Number(value)));

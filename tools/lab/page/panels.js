@@ -118,7 +118,7 @@ function replicaConditions({ role, hangs, isVoter }) {
 
 function describeReplica({ name, role, term, isVoter, chances }) {
   if (role === "leader") return `${name} is the leader of term ${term}.`;
-  if (!isVoter) return `${name} has been removed from the group${role === "down" ? " and is down" : ""}.`;
+  if (!isVoter) return `${name} ${role === "down" ? "is down, and " : ""}is no voter in the log of the latest leader.`;
   if (role === "down") return `${name} is down.`;
   return chances;
 }

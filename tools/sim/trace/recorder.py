@@ -204,7 +204,7 @@ class _GroupRecorder:
             self._objections[answer, core.member, message.sender, election] = objection(core, message, self.name)
         arrive()
         if isinstance(message, Vote) and core.term == term < message.term and core.leader is not None:
-            ignored = f"ignores RequestVote from {self.name(message.sender)}: it still hears from its leader"
+            ignored = f"ignores RequestVote from {self.name(message.sender)}: it has recently heard from its leader"
             self._trace.add(arrow.to, Kind.WAIT, f"{ignored}, {self.name(core.leader)}")
         if isinstance(message, Vote) and message.to != core.member:
             text = f"ignores RequestVote from {self.name(message.sender)}: it is addressed to its former disk"
