@@ -171,15 +171,14 @@ def test_a_change_may_restore_a_quorum():
     assert writes_commit(student, 1)
 
 
-def test_an_addition_may_restore_a_quorum_before_the_new_voter_is_a_learner():
+def test_an_addition_that_cannot_begin_does_not_hide_a_lost_quorum():
     student = led_by_s1(3)
     student.do("remove voter", 3)
     student.run_until(lambda: student.lab.changes[-1].is_over)
+    student.do("hang disk", 2)
     student.do("add voter", 3)
-    student.wait(100)
-    student.do("hang disk", 1)
-    assert student.blockers.startswith(NO_QUORUM_YET)
-    assert writes_commit(student, 1)
+    assert not writes_commit(student, 2)
+    assert student.blockers.startswith(NO_QUORUM)
 
 
 def test_a_replica_that_is_no_voter_does_not_count_its_own_pre_vote():

@@ -60,7 +60,7 @@ def _why_no_write_commits(lab: Lab, quorums: Quorums) -> Iterator[str]:
     elif electable and leader is not None:
         yield f"{NO_LEADER}. {winners}. The leader, {leader.machine}, {_shortfall(lab, leader)}"
     elif leader is not None:
-        verdict = NO_QUORUM_YET if any(change.is_awaited for change in lab.changes) else NO_QUORUM
+        verdict = NO_QUORUM_YET if any(change.wait for change in lab.changes) else NO_QUORUM
         yield f"{verdict}. The leader, {leader.machine}, {_shortfall(lab, leader)}"
     elif quorums.contenders:
         closest = min(quorums.contenders, key=lambda contender: contender.lacking)

@@ -40,14 +40,9 @@ class VoterChange:
         return f"{'addition' if self._is_added else 'removal'} of {self._machine}"
 
     @property
-    def is_awaited(self) -> bool:
-        """Whether the leader may still append the change."""
-        return not self.is_over and not self._index
-
-    @property
     def wait(self) -> str:
         """A sentence that says which replies the leader awaits before it appends the change, or ""."""
-        if not self.is_awaited or self._pending is None:
+        if self.is_over or self._index or self._pending is None:
             return ""
         return f"{self._leader} does not append the {self} yet: it waits for {self._awaited(self._pending)}"
 
