@@ -18,8 +18,9 @@ import time
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-OLDEST = (3, 11)
-NEWEST = (3, 14)
+OLDEST = (3, 14)
+"""The version in `.python-version`. All recipes work on it, while the fuzzer has no build for later ones."""
+NEWEST = (3, 15)
 SETS = {
     "recipes": "MadKV and its dependencies (half a minute on a slow machine)",
     "report": "report dependencies",
@@ -95,7 +96,7 @@ def ask(path: str) -> Interpreter | None:
             [path, "-I", "-c", PROBE], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=30
         )
         *version, optimised = map(int, asked.stdout.split())
-    except (OSError, ValueError, subprocess.TimeoutExpired):
+    except OSError, ValueError, subprocess.TimeoutExpired:
         return None
     return Interpreter(tuple(version), optimised == 1, path, asked.returncode == 0)
 
@@ -113,7 +114,7 @@ def candidates() -> list[str]:
 
 
 def choose() -> Interpreter:
-    """Return the newest supported interpreter, preferring optimised builds. Newer versions are a last resort."""
+    """Return an optimised interpreter if there is one, preferably of OLDEST. Unsupported versions are a last resort."""
     named = os.environ.get("MADKV_PYTHON")
     asked = [ask(path) for path in ([named] if named else candidates())]
     fit = [one for one in asked if one and one.version >= OLDEST]
@@ -121,9 +122,9 @@ def choose() -> Interpreter:
     if fit and not usable:
         give_up(f"{fit[0].path} cannot create virtual environments (on Debian and Ubuntu, install python3-venv)")
     if not usable:
-        give_up(f"{named or 'nothing found'} is not Python 3.11 or newer; MADKV_PYTHON can name one that is")
+        give_up(f"{named or 'nothing found'} is not Python 3.14 or newer; MADKV_PYTHON can name one that is")
     supported = [one for one in usable if one.version[:2] <= NEWEST]
-    return max(supported or usable, key=lambda one: (one.optimised, one.version))
+    return max(supported or usable, key=lambda one: (one.optimised, one.version[:2] == OLDEST, one.version))
 
 
 def stamp() -> list[str]:
@@ -233,7 +234,7 @@ def adopt() -> Interpreter:
     remedy = "It was not made by ./justw, which leaves it alone. Remove or rename it, and try again"
     interpreter = ask(PYTHON)
     if interpreter is None or interpreter.version < OLDEST:
-        give_up(f"{VENV} has no working Python 3.11 or newer. {remedy}")
+        give_up(f"{VENV} has no working Python 3.14 or newer. {remedy}")
     if stamp() and stamp()[0] != str(ROOT):
         give_up(f"{VENV} was made for {stamp()[0]}, and its scripts still point there. {remedy}")
     if named := os.environ.get("MADKV_PYTHON"):

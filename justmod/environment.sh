@@ -26,13 +26,13 @@ ready() {
 # Run bootstrap.py with the first suitable interpreter; it then chooses the one for .venv.
 ensure() {
     ready "$1" && return
-    for candidate in ${MADKV_PYTHON:+"$MADKV_PYTHON"} python3 python3.14 python3.13 python3.12 python3.11 \
+    for candidate in ${MADKV_PYTHON:+"$MADKV_PYTHON"} python3 python3.15 python3.14 \
         "${PYENV_ROOT:-$HOME/.pyenv}"/versions/*/bin/python3 .venv/bin/python; do
-        if "$candidate" -c 'import fcntl, sys; sys.exit(sys.version_info < (3, 11))' </dev/null >/dev/null 2>&1; then
+        if "$candidate" -c 'import fcntl, sys; sys.exit(sys.version_info < (3, 14))' </dev/null >/dev/null 2>&1; then
             "$candidate" -I justmod/bootstrap.py "$1" </dev/null >&2 || exit 1
             return
         fi
     done
-    echo "madkv: no Python 3.11 or newer found; install one, or name one in MADKV_PYTHON" >&2
+    echo "madkv: no Python 3.14 or newer found; install one, or name one in MADKV_PYTHON" >&2
     exit 1
 }

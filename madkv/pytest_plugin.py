@@ -61,7 +61,7 @@ def pytest_runtest_setup(item: "pytest.Item") -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_fixture_setup(request: "pytest.FixtureRequest") -> Generator[None, object, None]:
+def pytest_fixture_setup(request: "pytest.FixtureRequest") -> Generator[None, object]:
     """Keep a fixture that is set up with the server away from the real store during its teardown too.
 
     A module's fixture is torn down with the module's last test, which may be skipped, or may not use the server.

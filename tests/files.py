@@ -41,6 +41,5 @@ def copy_directory(source: Path, target: Path) -> Path:
 def unpack(archive: Path, directory: Path) -> Path:
     need("xz")
     with tarfile.open(archive) as packed:  # `tar` would need `xz` installed
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         packed.extractall(directory)
     return directory

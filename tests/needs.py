@@ -14,7 +14,7 @@ import pytest
 
 from tools.common.browser import find_chromium
 from tools.common.preload import compiler
-from tools.harness import interpreters, network, released
+from tools.harness import network, released
 
 OPEN_FILES_MIN = 2000
 
@@ -68,7 +68,6 @@ REQUIREMENTS = {
     "prometheus": _program("prometheus", package="prometheus"),
     "promtool": _program("promtool", package="prometheus"),
     "ps": _program("ps", package="procps"),
-    "pypy": Requirement(interpreters.pypy_version, interpreters.NO_PYPY),
     "redis-server": _program("redis-server", package="redis-server"),
     "redis-tools": _program("redis-cli", package="redis-tools"),
     "systemd-analyze": _program("systemd-analyze", package="systemd"),

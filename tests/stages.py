@@ -13,7 +13,6 @@ import pytest
 DEFAULT = "test"
 GATE = "integration"
 DEEP = {
-    "pypy": ("e2e/test_pypy.py",),
     "runbooks": ("containers/", "e2e/test_deployment.py", "e2e/test_machine.py", "e2e/test_reached.py"),
     "faults": ("commands/test_fresh_clone.py::test_the_fault_run",),
     "commands": ("commands/", "site/", "test_installed.py"),

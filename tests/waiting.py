@@ -4,16 +4,14 @@ import asyncio
 import inspect
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet.task import deferLater
-
-T = TypeVar("T")
 
 SECONDS_MAX = 120.0
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T],
     describe: Callable[[], object] | None = None,
     *,

@@ -6,7 +6,7 @@ from types import TracebackType
 
 def _exit_on_interrupt(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
     """Exit silently on a Ctrl-C that arrives while a tool is still importing, before `run_tool` can handle it."""
-    if isinstance(error.__cause__ or error, KeyboardInterrupt):  # Python 3.11 wraps it during class creation
+    if isinstance(error, KeyboardInterrupt):
         sys.exit(130)
     sys.__excepthook__(kind, error, traceback)
 

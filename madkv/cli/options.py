@@ -12,7 +12,7 @@ from madkv.tls import OPTIONS, VARIABLES
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # `madkv get` starts faster without these imports
     from pathlib import Path
-    from typing import Any, TypeAlias
+    from typing import Any
 
 _ADDRESS_DEFAULT = (
     f"a lone HOST means port {DEFAULT_PORT}; "
@@ -24,7 +24,7 @@ class Default(str):
     """Marks a string as an option's default, to distinguish it from the same value passed explicitly."""
 
 
-Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
+type Commands = argparse._SubParsersAction[argparse.ArgumentParser]
 
 
 def add_command(

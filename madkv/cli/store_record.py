@@ -37,7 +37,7 @@ def record_in(root: Path) -> MachineRecord:
     if record is None:
         try:
             address = parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
-        except (FileNotFoundError, NotADirectoryError, MadKVError):
+        except FileNotFoundError, NotADirectoryError, MadKVError:
             why = f"there is no store in {root}: --dir is the data directory of `madkv start`"
             if os.path.isdir(root):  # A machine that waits for its peers may have no files yet.
                 why += f". A machine that is still starting logs why: {first_start('machines')}"
@@ -142,6 +142,6 @@ def _dialled(address: Address) -> Address:
 def _accepts(address: Address) -> bool:
     try:
         socket.create_connection(address, CONNECT_SECONDS_MAX).close()
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return True

@@ -34,7 +34,6 @@ from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.live_copy import AsyncLiveCopy
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
-    Key,
     add,
     compare_and_swap,
     count,
@@ -180,7 +179,7 @@ class AsyncClient(InFlightClient):
             return await self.__limited(put_for(self._current_calls(), key, value, seconds))
         return bool(await self.__limited(self._current_calls().execute_write(PUT, key, value)))
 
-    async def put_many(
+    async def put_many[Key: bytes | str](
         self,
         pairs: Mapping[Key, bytes | str] | Iterable[tuple[bytes | str, bytes | str]],
         seconds: float | timedelta | None = None,

@@ -7,15 +7,14 @@ That argument looks like a prefix, but it would be `start`, so the range would r
 from collections.abc import Callable
 from functools import wraps
 from inspect import iscoroutinefunction
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from madkv.errors import InvalidArgument
 
 Bound = bytes | str | None
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-def refuses_lone_bound(method: Method) -> Method:
+def refuses_lone_bound[Method: Callable[..., Any]](method: Method) -> Method:
     """Make a method raise InvalidArgument, before it does anything, if its only bound is a positional one."""
     name = method.__name__
     one_key = ", key= for one key" if name == "watch" else ""

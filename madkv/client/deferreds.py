@@ -19,7 +19,7 @@ from madkv.client.coordination.registrations import AsyncRegistration
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.client.coordination.transaction_base import Transaction
 from madkv.client.coordination.transactions import TransactionAdapter
-from madkv.client.coordination.watches import Change, Item, Watch
+from madkv.client.coordination.watches import Change, Watch
 from madkv.client.core.pairs import AsyncKeys, AsyncPairs
 from madkv.client.queues.api import AsyncQueue
 from madkv.client.queues.stored import Job, QueueCounts
@@ -151,7 +151,7 @@ class TwistedQueue(AsyncQueue):
         return Started(super().close())
 
 
-class TwistedWatch(Watch[Item]):
+class TwistedWatch[Item](Watch[Item]):
     """The Twisted client's watch."""
 
     def together(self) -> "TwistedWatch[list[Change]]":

@@ -12,7 +12,6 @@ from zope.interface import implementer
 
 from madkv.client.api import TwistedClient
 from madkv.client.coordination.waiters import Waiters
-from madkv.client.coordination.watches import Item
 from madkv.client.core.driver import Driver
 from madkv.client.deferreds import TwistedLock, TwistedWatch
 from madkv.errors import Abandoned, OutcomeUnknown, TimedOut
@@ -178,7 +177,7 @@ class WatchService(_RepeatingService):
     If the function fails, the service logs that, and continues with the next item a second later.
     """
 
-    def __init__(self, watch: TwistedWatch[Item], function: Callable[[Item], object]) -> None:
+    def __init__[Item](self, watch: TwistedWatch[Item], function: Callable[[Item], object]) -> None:
         super().__init__(watch._current_calls().driver, "a watch")
         self._each = lambda: watch.each(function)
 

@@ -140,7 +140,7 @@ class MadKVCache(Backend, BaseCache):
                     failed += batch
         except Denied:
             raise
-        except (InvalidArgument, Rejected):  # the store has no space, or too many keys with a TTL
+        except InvalidArgument, Rejected:  # the store has no space, or too many keys with a TTL
             with suppress(MadKVError):
                 self._delete(pairs)
             raise

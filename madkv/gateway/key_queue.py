@@ -4,7 +4,7 @@ Work that shares a transaction also times out together, if one of its partitions
 """
 
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -23,17 +23,14 @@ class Work(Protocol):
     def is_abandoned(self) -> bool: ...
 
 
-W = TypeVar("W", bound=Work)
-
-
 @attrs.define(eq=False)
-class _Group(Generic[W]):
+class _Group[W: Work]:
     entries: list[W]
     keys: set[bytes]
     size: int
 
 
-class KeyQueue(Generic[W]):
+class KeyQueue[W: Work]:
     """Runs entries in groups. Groups that run at the same time have no key in common.
 
     An entry waits while one of its keys belongs to a running group, or to an earlier entry that waits. Without the

@@ -18,7 +18,6 @@ from madkv.errors import InvalidArgument, Rejected
 from madkv.host.os_errors import explain, holder_of_port
 from madkv.host.small_files import versions_of
 from madkv.model.addresses import Address, show_address
-from madkv.rpc.tls_records import new_connection
 from madkv.tls import due, expiry
 
 BACKLOG = 1024
@@ -111,4 +110,4 @@ class ListenCertificate:
             except (InvalidArgument, OSError) as error:
                 why = explain(error) if isinstance(error, OSError) else str(error)
                 self.log.warn("keeping the previous certificate: {why}", why=why)
-        return new_connection(self._context)
+        return SSL.Connection(self._context, None)

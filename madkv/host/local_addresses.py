@@ -18,7 +18,7 @@ def resolve(host: str) -> list[str]:
     """Return a host's IP addresses; empty if the name is unknown or invalid."""
     try:
         return sorted({str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)})
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
 
 

@@ -35,11 +35,6 @@ resolves at once after it has restarted.
 KEPT_SECONDS = 5.0
 """How long the answer to a slow query is reused. Its callers may have given up, and their retries would be as slow."""
 QUERIES_PER_ADDRESS_MAX = 16
-START_SECONDS_MAX = 1.0
-"""How long to wait for a new thread to start running.
-
-The wait needs a limit: if the process forks meanwhile, the thread does not exist in the child.
-"""
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.001, 0.05
 
 
@@ -53,8 +48,7 @@ class _Query:
         self.found: list[Any] | None = None
         self.error: Exception | None = None
 
-    def run(self, getaddrinfo: Any, starting: Any) -> None:
-        starting.release()
+    def run(self, getaddrinfo: Any) -> None:
         try:
             found = getaddrinfo(*self.key[1:], type=socket.SOCK_STREAM)
         except Exception as error:
@@ -125,15 +119,10 @@ def _start_thread(query: _Query, getaddrinfo: Any) -> bool:
     """Run a query in a daemon thread. Return False if none can be started, as when the interpreter exits."""
     if sys.is_finalizing():
         return False
-    starting = _unpatched(_thread, "allocate_lock")()
-    starting.acquire()
     try:
-        _unpatched(_thread, "start_new_thread")(query.run, (getaddrinfo, starting))
+        _unpatched(_thread, "start_new_thread")(query.run, (getaddrinfo,))
     except RuntimeError:
         return False
-    # Wait for the thread, as `Thread.start` does. Before 3.11.6, CPython crashes if a thread first runs after the
-    # interpreter has shut down, which happens to a short command on a busy machine.
-    starting.acquire(timeout=START_SECONDS_MAX)
     return True
 
 

@@ -16,7 +16,7 @@ def cache_bytes_max(root: Path = Path("/")) -> int:
     """Return the memory that is free, or that caches files. Only Linux tells; elsewhere, assume half of all memory."""
     try:
         available = 1024 * _numbers_in(root / "proc/meminfo")["MemAvailable:"]
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
     return max(0, min([available, *_room_in_cgroups(root)]))
 

@@ -19,7 +19,7 @@ def read_bytes(path: str | os.PathLike[str]) -> bytes:
     """Return the content of a file. Raises OSError."""
     data = bytearray()
     with open(path, "rb") as file:
-        # `read` allocates all that it is asked for. On PyPy, large buffers would pile up until a major collection.
+        # `read` allocates all that it is asked for.
         while len(data) <= BYTES_MAX and (chunk := file.read(io.DEFAULT_BUFFER_SIZE)):
             data += chunk
     if len(data) > BYTES_MAX:

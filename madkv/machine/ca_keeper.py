@@ -162,7 +162,7 @@ class CAKeeper(Service):
         """Handle VoidInvitations. Raises MadKVError."""
         try:
             programs = json.loads(codec.take_blob(box, b"programs"))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             programs = None
         if not isinstance(programs, list) or not all(name and isinstance(name, str) for name in programs):
             raise InvalidArgument("the argument 'programs' is not a JSON list of names")

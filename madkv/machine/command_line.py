@@ -87,7 +87,7 @@ def why_wait(options: argparse.Namespace) -> str:
             return ""
         address, listen, _ = _addresses(options, record)
         http_host = "" if options.http is None else parse_http(options.http)[0]
-    except (MadKVError, OSError):  # The start reports it.
+    except MadKVError, OSError:  # The start reports it.
         return ""
     if (address, listen) != (record.address, record.listen):
         return ""

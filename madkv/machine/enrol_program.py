@@ -240,5 +240,5 @@ def enrol(staging: Path, address: Address, secret: ProgramSecret) -> tuple[x509.
         if not secret.is_proved(proof, MACHINE, (mine, theirs, authority.public_key())):
             raise Rejected("it does not know the program's secret, so it is not a machine of the store")
         return authority, x509.load_pem_x509_certificate(codec.take_answer_field(response, b"pem"))
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise ProtocolError("it sent a certificate that cannot be read") from None

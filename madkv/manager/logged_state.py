@@ -56,7 +56,7 @@ def removed_machines(directory: Path) -> set[int]:
     """
     try:
         fsm, configuration = stopped_state(directory)
-    except (MadKVError, OSError):
+    except MadKVError, OSError:
         return set()
     return set(fsm.numbers_left(MANAGERS)) - {voter.replica for voter in configuration.voters}
 

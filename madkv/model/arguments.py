@@ -94,7 +94,7 @@ def check_timeout(timeout: float | timedelta | None) -> float | None:
             return None
         if seconds > 0:
             return float(seconds)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         pass
     raise InvalidArgument(f"timeout must be a number of seconds above 0, or None for no limit; it is {timeout!r}")
 

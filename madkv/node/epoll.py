@@ -82,7 +82,7 @@ class DaemonReactor(EPollReactor):
         super().__init__()
 
     def _wakerFactory(self) -> Any:
-        return Waker() if hasattr(os, "eventfd") else super()._wakerFactory()  # On PyPy, Twisted's pipe does it.
+        return Waker() if hasattr(os, "eventfd") else super()._wakerFactory()  # A build for an old glibc lacks it.
 
     # Twisted uses the wall clock by default, so setting the clock back by an hour would stop all timers for an hour.
     seconds = staticmethod(time.monotonic)

@@ -27,7 +27,7 @@ def why_unavailable(host: str) -> str:
         return ""
     try:
         found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return f"cannot resolve {host}"
     why = ""
     for family, _, _, _, address in found:

@@ -26,7 +26,7 @@ def probe(given: str, live: bool) -> int:
         status, body = _get(address, "/healthz" if live else "/readyz")
     except TimeoutError:
         return fail("probe", f"{where} has not answered for {TIMEOUT_SECONDS:g} s", 1)
-    except (HTTPException, ConnectionResetError):
+    except HTTPException, ConnectionResetError:
         return fail("probe", f"{where} does not answer in HTTP: give the address of --http", 1)
     except OSError as error:
         return fail("probe", f"cannot connect to {where}: {error.strerror or error}; give the address of --http", 1)

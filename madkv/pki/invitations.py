@@ -87,7 +87,7 @@ class Invitation:
             return cls(**json.loads(read_bytes(path)))
         except FileNotFoundError:
             raise
-        except (OSError, ValueError, TypeError, RecursionError):
+        except OSError, ValueError, TypeError, RecursionError:
             raise Rejected(f"the record of this invitation cannot be read: {_NEW}") from None
 
     def write(self, path: Path) -> None:

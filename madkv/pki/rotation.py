@@ -56,7 +56,7 @@ def read_key(pem: bytes) -> AuthorityKey:
     """Parse the key of a CA. Raises CertificatesError."""
     try:
         key = load_pem_private_key(pem, None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         key = None
     if not isinstance(key, AuthorityKey):
         raise CertificatesError("the key of the CA cannot be read")

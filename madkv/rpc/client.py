@@ -1,7 +1,7 @@
 """The client side of an RPC connection. Nodes and the Twisted client open every connection with `dial`."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectError, ConnectionClosed, ConnectionLost, DNSLookupError
@@ -19,7 +19,6 @@ from madkv.wire.pending_calls import Caller
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials
 
-P = TypeVar("P", bound="RPCClientProtocol")
 
 CONNECTION_ERRORS = (ConnectError, ConnectionClosed, DNSLookupError)
 """Twisted's errors for a connection that could not be made, or that closed during a request.
@@ -105,7 +104,7 @@ class RPCClientProtocol(BoxProtocol, Caller):
         self.closed.callback(None)
 
 
-def dial(
+def dial[P: "RPCClientProtocol"](
     reactor: Any,
     address: Address,
     build: Callable[[], P],

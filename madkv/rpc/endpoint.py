@@ -2,7 +2,7 @@
 
 import socket
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.address import IPv4Address, IPv6Address
@@ -17,8 +17,6 @@ from zope.interface import implementer
 from madkv.host.lookups import Lookup
 from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.model.addresses import Address
-
-P = TypeVar("P", bound=Protocol)
 
 ATTEMPT_SECONDS = 0.3
 _ADDRESS_TYPES: dict[int, Any] = {socket.AF_INET: IPv4Address, socket.AF_INET6: IPv6Address}
@@ -40,7 +38,7 @@ def endpoint_to(
     return _NameEndpoint(address, reactor, seconds, attempt_seconds, source)
 
 
-def connect(endpoint: Any, build: Callable[[], P]) -> Deferred[P]:
+def connect[P: Protocol](endpoint: Any, build: Callable[[], P]) -> Deferred[P]:
     """Connect once. The Deferred fires with the protocol that `build` returns."""
     factory = Factory.forProtocol(build)
     factory.noisy = False

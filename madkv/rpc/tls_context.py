@@ -62,7 +62,7 @@ def _covers(alternatives: list[tuple[int, bytes]], host: str) -> bool:
         return host in texts(alternatives, DNS)
     try:
         verify_service_identity(_patterns(alternatives), [IPAddress_ID(host) if is_ip else DNS_ID(host)], [])
-    except (VerificationError, CertificateError, ValueError):
+    except VerificationError, CertificateError, ValueError:
         return False
     return True
 

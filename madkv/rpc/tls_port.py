@@ -65,7 +65,7 @@ class _PacedPort:
         for behind in reversed(range(queued or TLS_ACCEPTS_MAX)):  # 0 if the system does not report it
             try:
                 connection, _ = self._socket.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:  # Without a free descriptor, the port stays readable, and the reactor would spin.
                 self._warnings.emit(f"cannot accept a connection: {error.strerror}")

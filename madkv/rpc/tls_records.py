@@ -1,8 +1,6 @@
 """Encryption and decryption of TLS records, in memory. The hot path of every daemon that uses TLS."""
 
-import gc
 from contextlib import suppress
-from itertools import count
 from typing import Any
 
 from OpenSSL import SSL
@@ -15,23 +13,9 @@ PYOPENSSL_PRIVATE = "_from_ssl", "_into_ssl", "_raise_ssl_error", "_ssl"
 """The private names of a pyOpenSSL connection that DirectRecords uses."""
 OPENSSL_FUNCTIONS = "BIO_get_mem_data", "BIO_read", "BIO_write", "SSL_read", "SSL_write"
 """The functions that DirectRecords calls. `cryptography` binds only those that pyOpenSSL needs."""
-CONNECTIONS_PER_COLLECTION_STEP = 100
 
-_connections = count(1)
 _lib: Any = getattr(SSL, "_lib", None)
 _ffi: Any = getattr(SSL, "_ffi", None)
-
-
-def new_connection(context: SSL.Context) -> SSL.Connection:
-    """Return a connection without a socket.
-
-    pyOpenSSL has no method that frees a connection, so on PyPy only a major garbage collection frees it. PyPy starts
-    such a collection when its own heap has grown, but does not count OpenSSL's buffers, which would therefore pile up.
-    To prevent that, run one step of the collector after every CONNECTIONS_PER_COLLECTION_STEP connections.
-    """
-    if next(_connections) % CONNECTIONS_PER_COLLECTION_STEP == 0 and hasattr(gc, "collect_step"):
-        gc.collect_step()
-    return SSL.Connection(context, None)
 
 
 class Records:

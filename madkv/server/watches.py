@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
 from math import inf
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
@@ -36,8 +36,6 @@ from madkv.wire.boxes import blob, field
 from madkv.wire.changes import Change, WatchRange, encode_changes
 from madkv.wire.ttls import ttls_field
 from madkv.wire.turns import Footprint, Range, key_range
-
-Name = TypeVar("Name")
 
 MARK_BYTES = 8
 INDEX_BYTES = 8
@@ -159,7 +157,7 @@ def _end_of(ranges: Iterable[Range]) -> bytes:
     return max([end for _, end in ranges], default=b"")
 
 
-def _discard(index: dict[Name, dict[Waiting, None]], name: Name, waiting: Waiting) -> None:
+def _discard[Name](index: dict[Name, dict[Waiting, None]], name: Name, waiting: Waiting) -> None:
     del index[name][waiting]
     if not index[name]:
         del index[name]

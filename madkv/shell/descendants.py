@@ -82,7 +82,7 @@ def _send(pid: int, number: int) -> bool:
     """Send a signal. Return whether the process exists and belongs to this user."""
     try:
         os.kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -22,12 +22,10 @@ from madkv.wire.writes import PUT
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # `madkv get` starts faster without these imports
-    from typing import BinaryIO, TypeVar
-
-    T = TypeVar("T")
+    from typing import BinaryIO
 
 
-def _call(options: Namespace, call: Callable[[FastPath], T]) -> T:
+def _call[T](options: Namespace, call: Callable[[FastPath], T]) -> T:
     """Connect, and make one call within --timeout."""
     timeout = check_timeout(options.timeout or None)
     loop = Loop(connector(default_tls_files(options.server, options.managers)))

@@ -5,7 +5,7 @@ import time
 from argparse import Namespace
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial, wraps
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.operations import delete_range
@@ -28,7 +28,6 @@ from madkv.wire.writes import DELETE
 
 DELETES_AT_ONCE = 1000
 
-T = TypeVar("T")
 _Page = tuple[list[codec.Pair], list[int], PageRange | None]
 
 
@@ -47,7 +46,9 @@ def with_client(work: Callable[[Namespace, BlockingClient, BinaryIO], int]) -> C
     return run
 
 
-def run_long(client: BlockingClient, work: Callable[[CallsInFlight, Callable[[], None]], Coroutine[Any, Any, T]]) -> T:
+def run_long[T](
+    client: BlockingClient, work: Callable[[CallsInFlight, Callable[[], None]], Coroutine[Any, Any, T]]
+) -> T:
     """Run `work(calls, extend)`, whose duration grows with the data. `extend()` restarts the client's timeout."""
 
     def run(path: FastPath) -> T:

@@ -29,8 +29,6 @@ def line_editing() -> Iterator[bool]:
     except ImportError:
         yield False
         return
-    if "libedit" in (readline.__doc__ or ""):  # macOS uses libedit; `cmd` handles this itself from Python 3.13
-        readline.parse_and_bind("bind ^I rl_complete")
     readline.set_history_length(HISTORY_LINES)
     readline.set_completer_delims(" \t\n")
     history = os.path.expanduser(HISTORY)

@@ -206,7 +206,7 @@ def look_up_deadline(get_row: Callable[[bytes], bytes | None], key: bytes) -> No
 
 
 def next_expired(
-    get_rows: Callable[[bytes], Generator[tuple[bytes, bytes], None, None]], cursor: bytes, until_ms: int, count: int
+    get_rows: Callable[[bytes], Generator[tuple[bytes, bytes]]], cursor: bytes, until_ms: int, count: int
 ) -> list[bytes]:
     """Return up to `count` keys that a sweep from `cursor` would visit, according to an index."""
     with closing(get_rows(cursor)) as rows:

@@ -22,9 +22,7 @@ class Table(Protocol):
     def delete(self, key: bytes) -> bool:
         """Remove `key` if it exists. Return whether it existed."""
 
-    def pairs(
-        self, start: bytes, before: bytes | None, keys_only: bool = False
-    ) -> Generator[tuple[bytes, bytes], None, None]:
+    def pairs(self, start: bytes, before: bytes | None, keys_only: bool = False) -> Generator[tuple[bytes, bytes]]:
         """Return the pairs with start <= key < before in key order. If `before` is None, the range is unbounded.
 
         With `keys_only`, the values are not read, and are empty. The store must not be modified until the generator is

@@ -35,14 +35,12 @@ class VisiblePairs:
         """Return whether `key` exists."""
         return not self._is_hidden(key) and self._pairs.exists(key)
 
-    def walk(
-        self, start: bytes = b"", before: bytes | None = None, reverse: bool = False
-    ) -> Generator[Walked, None, None]:
+    def walk(self, start: bytes = b"", before: bytes | None = None, reverse: bool = False) -> Generator[Walked]:
         """Like `OverlaidPairs.walk`. Hidden keys have the value None."""
         with closing(self._pairs.walk(start, before, reverse)) as walk:
             yield from _masked(walk, self._is_hidden)
 
-    def pairs(self, start: bytes = b"", before: bytes | None = None) -> Generator[Pair, None, None]:
+    def pairs(self, start: bytes = b"", before: bytes | None = None) -> Generator[Pair]:
         """Return the pairs with start <= key < before. One step may skip any number of keys, so servers use `walk`."""
         with closing(self.walk(start, before)) as walk:
             yield from ((key, value) for key, value in walk if value is not None)

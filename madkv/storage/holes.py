@@ -30,7 +30,7 @@ class Holes:
                 tree = pages.tables(pages.commits()[0])[self._name]
                 low = _key_before(pages, tree, key)
                 high = _intact_until(pages, tree, low)
-        except (Damaged, OSError):
+        except Damaged, OSError:
             return True
         self._intact = low, high
         return key > high

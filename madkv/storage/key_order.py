@@ -37,5 +37,5 @@ class KeyOrder:
         """Return whether a key exists and is in order, as of a read transaction. If not, a cursor must decide."""
         try:
             return self._file.is_in_order(Tree.decode(txn.get(self._name)), key)
-        except (Damaged, OSError):
+        except Damaged, OSError:
             return False

@@ -158,9 +158,7 @@ class MemoryStore:
         self._keys.remove(key)
         return True
 
-    def walk(
-        self, start: bytes = b"", before: bytes | None = None, reverse: bool = False
-    ) -> Generator[Pair, None, None]:
+    def walk(self, start: bytes = b"", before: bytes | None = None, reverse: bool = False) -> Generator[Pair]:
         """Yield the pairs with start <= key < before, in ascending or descending order. A `before` of None is
         unbounded.
 
@@ -169,9 +167,7 @@ class MemoryStore:
         live = self._live
         return ((key, live[key]) for key in self._keys.irange(start, before, (True, False), reverse))
 
-    def pairs(
-        self, start: bytes = b"", before: bytes | None = None, keys_only: bool = False
-    ) -> Generator[Pair, None, None]:
+    def pairs(self, start: bytes = b"", before: bytes | None = None, keys_only: bool = False) -> Generator[Pair]:
         """Like `walk`. With `keys_only`, the values are empty."""
         pairs = self.walk(start, before)
         return ((key, b"") for key, _ in pairs) if keys_only else pairs

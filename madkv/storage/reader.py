@@ -4,7 +4,7 @@ Each read transaction occupies one of the environment's READERS_MAX slots. In py
 and `with` only reset a read transaction: it keeps its slot until the Python object is freed, and no method releases it
 sooner. So a transaction that outlives a call is never handed out. A Reader has the only references to it, and drops
 them in `close`; it then does not matter who still refers to the Reader, or when the collector runs. Cursors drop their
-reference when the transaction is aborted. The CFFI module, which PyPy uses, releases the slot in `abort` itself.
+reference when the transaction is aborted.
 """
 
 from collections.abc import Callable

@@ -2,17 +2,14 @@
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from typing import Generic, TypeVar
 
 import attrs
 
 from madkv.wire.boxes import Box
 
-R = TypeVar("R")
-
 
 @attrs.frozen
-class Verdict(Generic[R]):
+class Verdict[R]:
     """What the digests say about the replicas. One that has met damage is in neither list."""
 
     agreeing: list[R]
@@ -25,7 +22,7 @@ class Verdict(Generic[R]):
     """Where the next range starts, according to those that agree."""
 
 
-def at_one_index(digests: Mapping[R, Box]) -> dict[R, Box]:
+def at_one_index[R](digests: Mapping[R, Box]) -> dict[R, Box]:
     """Return the digests of the most common log index.
 
     A retry can append a mark twice, and a replica may skip the first by installing a snapshot.
@@ -34,7 +31,7 @@ def at_one_index(digests: Mapping[R, Box]) -> dict[R, Box]:
     return {node: each for node, each in digests.items() if each[b"index"] == max(indexes, key=indexes.__getitem__)}
 
 
-def judge(digests: Mapping[R, Box], voters: Collection[R]) -> Verdict[R]:
+def judge[R](digests: Mapping[R, Box], voters: Collection[R]) -> Verdict[R]:
     """Compare digests of the same range and log index. `voters` are all of the group's, including absent ones."""
 
     def votes(nodes: list[R]) -> int:

@@ -6,7 +6,7 @@ A field has its attribute's name, without a leading `is_`. It is omitted while i
 import json
 from collections.abc import Callable, Iterator, Mapping
 from types import NoneType, UnionType
-from typing import Any, NamedTuple, NewType, TypeVar, get_args
+from typing import Any, NamedTuple, NewType, get_args
 
 import attrs
 
@@ -18,7 +18,6 @@ from madkv.raft.configuration import Configuration
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
-T = TypeVar("T")
 Reason = NewType("Reason", str)
 """Text for operators. It arrives shortened and printable."""
 REASON_BYTES_MAX = 400
@@ -97,7 +96,7 @@ def encode(message: object) -> bytes:
     return codec.fields(**values)
 
 
-def take_request(kind: type[T], box: Box) -> T:
+def take_request[T](kind: type[T], box: Box) -> T:
     """Decode a request. Raises InvalidArgument."""
     values = {}
     for name, attribute, wire in _fields_of(kind):
@@ -106,12 +105,12 @@ def take_request(kind: type[T], box: Box) -> T:
                 values[attribute.name] = wire.take(box, name.encode())
             except InvalidArgument:
                 raise
-            except (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError):
+            except ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError:
                 raise InvalidArgument(f"the argument {name!r} is malformed") from None
     return kind(**values)
 
 
-def take_response(kind: type[T], box: Box) -> T:
+def take_response[T](kind: type[T], box: Box) -> T:
     """Decode a response. Raises ProtocolError."""
     try:
         return take_request(kind, box)

@@ -65,7 +65,7 @@ SCAN END
 STOP
 """
 
-_VARIANTS = [f"madkv-rf3-{each}" for each in ("p5", "slow", "tls", "rights-tls", "pypy", "pypy-tls")]
+_VARIANTS = [f"madkv-rf3-{each}" for each in ("p5", "slow", "tls", "rights-tls")]
 STORES = [system for system in SYSTEMS if system.name not in ("madkv-start3-tls", *_VARIANTS)]
 """Systems with distinct line clients; MadKV's variants share one."""
 

@@ -1,12 +1,10 @@
 """Runs coroutines without an event loop."""
 
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def finished(work: Coroutine[Any, Any, T]) -> T:
+def finished[T](work: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine that never suspends."""
     try:
         work.send(None)

@@ -117,7 +117,7 @@ class Worker:
         closes = self.run.closes_done
         try:
             call(self.prefix + b"%d" % self.rng.randrange(4), self.rng.randbytes(8))
-        except (Abandoned, LockLost, LeaseLost):
+        except Abandoned, LockLost, LeaseLost:
             if self.run.closes_started == closes:
                 raise
             return False
@@ -223,7 +223,7 @@ class Interrupted(Worker):
             signal.setitimer(signal.ITIMER_REAL, 1e-5 * 1000 ** self.rng.random())
             is_done = self.attempt(call)
             self.is_armed = False
-        except (Exit, Alarm):
+        except Exit, Alarm:
             is_done = False
         else:
             assert self.raised is None, f"{self.raised!r} was lost in {call.__name__}"

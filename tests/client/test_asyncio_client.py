@@ -127,8 +127,6 @@ def kind(request: pytest.FixtureRequest) -> Iterator[str]:
     """The event loop for `run`."""
     if request.param == "uvloop":
         pytest.importorskip("uvloop")
-    elif request.param == "eager" and not hasattr(asyncio, "eager_task_factory"):
-        pytest.skip("Python 3.11 has no eager tasks")
     _run_on.append(request.param)
     yield request.param
     _run_on.clear()

@@ -23,7 +23,7 @@ WAYS = [(face, way) for face in ("asyncio", "deferred") for way in ("forks", "na
 def test_clones_of_a_client_act_as_separate_clients(face: str, way: str, server: ServerProcess) -> None:
     if way == "namespaces":
         if not hasattr(os, "unshare"):
-            pytest.skip("os.unshare needs Python 3.12 and Linux")
+            pytest.skip("os.unshare needs Linux")
         need("network namespaces")
     program = [sys.executable, PROGRAM, face, way, server.address, f"copies.{face}.{way}"]
     done = subprocess.run(program, capture_output=True, text=True, check=False)

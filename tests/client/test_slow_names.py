@@ -141,21 +141,6 @@ def test_an_ip_address_needs_no_thread(resolver: Resolver, host: str) -> None:
     assert (Lookup(host, 1).result(), resolver.threads) == ([(host, 1)], 0)
 
 
-def test_the_thread_is_running_before_the_program_can_exit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before 3.11.6, CPython crashes if a thread first runs after the interpreter has shut down."""
-    asked = []
-    monkeypatch.setattr(lookups, "_queries", {})
-    monkeypatch.setattr(lookups, "START_SECONDS_MAX", 60)
-    monkeypatch.setattr(socket, "getaddrinfo", lambda host, port, **_: asked.append(host) or [])
-    interval = sys.getswitchinterval()
-    sys.setswitchinterval(60)  # Threads now take turns only when one of them waits.
-    try:
-        Lookup(b"kv0", 1)
-        assert asked == [b"kv0"]
-    finally:
-        sys.setswitchinterval(interval)
-
-
 def test_retries_of_a_slow_name_use_a_bounded_number_of_threads(resolver: Resolver) -> None:
     assert [Lookup("kv0", 1).result() for _ in range(50)] == [None] * 50
     assert resolver.threads == 1

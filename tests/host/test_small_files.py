@@ -11,7 +11,6 @@ from madkv.limits import KIB
 
 
 def test_a_short_file_needs_no_buffer_as_large_as_the_limit(tmp_path: Path) -> None:
-    # On PyPy, such buffers pile up until the next major collection.
     path = tmp_path / "ca.pem"
     path.write_bytes(bytes(KIB))
     tracemalloc.start()

@@ -160,7 +160,7 @@ def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None
 def responds(address: str, tls: TLSFiles) -> bool:
     try:
         return bool(ask(address, codec.STATUS, files=tls))
-    except (OSError, MadKVError):
+    except OSError, MadKVError:
         return False
 
 

@@ -62,7 +62,7 @@ class CatalogueTest(SynchronousTestCase):
                 text = mutated((ROOT / suite.package / file).read_text(), changes)
                 assert text is not None
                 Path(directory, re.sub(r"\W+", "_", title) + ".py").write_text(text)
-            options = ("--isolated", "--no-cache", "--quiet", "--target-version=py311", "--output-format=concise")
+            options = ("--isolated", "--no-cache", "--quiet", "--target-version=py314", "--output-format=concise")
             command = (sys.executable, "-m", "ruff", "check", *options, "--select=F821,F823")
             done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
         self.assertEqual((done.stdout + done.stderr, done.returncode), ("", 0))

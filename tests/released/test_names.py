@@ -60,7 +60,7 @@ def differences(body: list[ast.stmt], today: object) -> Iterator[str]:
 def is_importable(name: str) -> bool:
     try:
         pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

@@ -142,7 +142,7 @@ def test_refused_clients_connect_once_there_is_capacity() -> None:
                 try:
                     connection.send(codec.request(1, codec.GET, field(b"key", b"nothing")))
                     connection.box()
-                except (AssertionError, ConnectionError):
+                except AssertionError, ConnectionError:
                     continue  # The server has not yet noticed that an earlier client has closed.
                 connections.append(connection)
 

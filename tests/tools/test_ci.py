@@ -33,7 +33,7 @@ def ci(tmp_path):
     root = tmp_path / "checkout"
     shutil.copytree(ROOT / ".ci", root / ".ci")
     (root / "justmod").mkdir()
-    for name in "justw", "justmod/python", ".ci/install-pypy":
+    for name in "justw", "justmod/python", ".ci/install-etcd":
         (root / name).write_text(FAKE)
         (root / name).chmod(0o755)
     installers = "prepare", "install_engine", "enter_copy", "stage_lowest"
@@ -69,10 +69,16 @@ def test_the_gate_is_the_default_and_reports_the_cpu_time_of_each_stage(ci):
     assert calls[0] == "test seed=0"
 
 
-def test_the_course_stage_runs_the_default_tests_on_python_3_12_and_later_stages_keep_their_python(ci):
-    done, calls = ci("course", "test", MADKV_PYTHON="python3.13")
+def test_the_newest_stage_runs_the_default_tests_on_python_3_15_and_later_stages_keep_their_python(ci):
+    done, calls = ci("newest", "test", MADKV_PYTHON="python3.14")
     assert calls[0] == "test fast=yes seed=0 --stage=test"
-    assert re.findall("recipe's Python: (.*)", done.stdout) == ["python3.12", "python3.13"]
+    assert re.findall("recipe's Python: (.*)", done.stdout) == ["python3.15", "python3.14"]
+
+
+def test_the_images_have_the_python_that_ci_tests():
+    version = (ROOT / ".python-version").read_text().strip()
+    for name in "Dockerfile", "compose.yaml", "contrib/containers/web/Dockerfile":
+        assert re.findall(r"python:([\d.]+)", (ROOT / name).read_text()) == [version], name
 
 
 @pytest.mark.parametrize(("given", "expected"), [("", "0"), ("7", "7"), ("random", r"\d+")])

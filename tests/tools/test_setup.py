@@ -18,8 +18,8 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
 # Put a working interpreter first, so that no test waits on broken ones.
 PATH = f"{Path(sys.executable).parent}:{os.defpath}"
-INSTALLED_COPY = ".venv/lib/python3.12/site-packages/madkv/__init__.py"
-INSTALLER = "lib/python3.12/site-packages/madkv-1.dist-info/INSTALLER"
+INSTALLED_COPY = ".venv/lib/python3.14/site-packages/madkv/__init__.py"
+INSTALLER = "lib/python3.14/site-packages/madkv-1.dist-info/INSTALLER"
 FAKE_INTERPRETER = '#!/bin/sh\nprintf "%s|" "$PWD" "$0" "$@"\n'
 FAKE_BOOTSTRAP = """
 import os, sys
@@ -201,7 +201,7 @@ def test_a_missing_python_is_reported(checkout: Path) -> None:
     environment = {"PATH": str(empty), "HOME": str(empty)}
     done = subprocess.run(["/bin/sh", f"{checkout}/justw"], env=environment, capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.startswith("madkv: no Python 3.11") and done.stderr.count("\n") == 1
+    assert done.stderr.startswith("madkv: no Python 3.14") and done.stderr.count("\n") == 1
 
 
 # --- Interpreters ----------------------------------------------------------------------------------------------------
@@ -239,21 +239,26 @@ def chosen() -> str:
     return str(bootstrap.choose().path)
 
 
-def test_the_newest_working_interpreter_is_chosen(choose: Path) -> None:
-    make_interpreter(choose / "bin", "python3.13", "not set up", status=127)
-    make_interpreter(choose / "bin", "python3.12", "3 12 4", status=1)
-    make_interpreter(choose / "bin", "python3", "3 15 0")
-    make_interpreter(choose / "pyenv/versions/3.10.9/bin", "python3", "3 10 9")
-    newest = make_interpreter(choose / "pyenv/versions/3.12.1/bin", "python3", "3 12 1")
-    make_interpreter(choose / "pyenv/versions/3.11.9/bin", "python3", "3 11 9")
-    assert chosen() == newest
+def test_a_working_interpreter_of_the_projects_version_is_chosen(choose: Path) -> None:
+    import bootstrap
+
+    assert (ROOT / ".python-version").read_text().strip() == ".".join(map(str, bootstrap.OLDEST))
+    make_interpreter(choose / "bin", "python3.15", "not set up", status=127)
+    make_interpreter(choose / "bin", "python3.14", "3 14 9", status=1)
+    make_interpreter(choose / "bin", "python3", "3 16 0")
+    make_interpreter(choose / "pyenv/versions/3.13.9/bin", "python3", "3 13 9")
+    newer = make_interpreter(choose / "pyenv/versions/3.15.1/bin", "python3", "3 15 1")
+    assert chosen() == newer
+    make_interpreter(choose / "pyenv/versions/3.14.1/bin", "python3", "3 14 1")
+    patched = make_interpreter(choose / "pyenv/versions/3.14.8/bin", "python3", "3 14 8")
+    assert chosen() == patched
 
 
-def test_an_optimised_interpreter_is_preferred_to_a_newer_one(choose: Path) -> None:
-    make_interpreter(choose / "bin", "python3.13", "3 13 0", optimised=0)
-    assert chosen().endswith("python3.13")
-    older = make_interpreter(choose / "bin", "python3.11", "3 11 2")
-    assert chosen() == older
+def test_an_optimised_interpreter_is_preferred(choose: Path) -> None:
+    make_interpreter(choose / "bin", "python3.14", "3 14 0", optimised=0)
+    assert chosen().endswith("python3.14")
+    optimised = make_interpreter(choose / "bin", "python3.15", "3 15 0")
+    assert chosen() == optimised
 
 
 def test_interpreters_are_found_without_a_home_directory(choose: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -265,7 +270,7 @@ def test_interpreters_are_found_without_a_home_directory(choose: Path, monkeypat
     monkeypatch.setattr(pwd, "getpwuid", getpwuid)
     monkeypatch.delenv("HOME", raising=False)
     monkeypatch.delenv("PYENV_ROOT")
-    there = make_interpreter(choose / "bin", "python3", "3 12 0")
+    there = make_interpreter(choose / "bin", "python3", "3 14 0")
     assert chosen() == there
 
 
@@ -285,7 +290,7 @@ def link(tmp_path: Path, made_for: str | None) -> tuple[Path, Path]:
 
 
 def bootstrap_in(root: Path) -> subprocess.CompletedProcess[str]:
-    named = make_interpreter(root, "python", "3 12 1")
+    named = make_interpreter(root, "python", "3 14 1")
     command = [sys.executable, root / "justmod" / "bootstrap.py", "recipes"]
     return subprocess.run(command, env={"PATH": PATH, "MADKV_PYTHON": named}, capture_output=True, text=True)
 
@@ -303,7 +308,7 @@ def test_an_environment_of_another_checkout_is_left_alone(tmp_path: Path, made_f
 
 @pytest.mark.parametrize(
     ("version", "why"),
-    [("3 10 4", "no working Python 3.11"), ("", "no working Python"), ("3 13 0", "but MADKV_PYTHON is")],
+    [("3 13 4", "no working Python 3.14"), ("", "no working Python"), ("3 15 0", "but MADKV_PYTHON is")],
 )
 @pytest.mark.parametrize("files", [[], ["adopted", "install.log"], ["install.log", INSTALLER]])
 def test_an_unusable_environment_of_the_user_is_left_alone(tmp_path, version, why, files) -> None:
@@ -334,14 +339,14 @@ class Installer:
         (root / "setup.py").write_text("")
         for name, path in {"ROOT": ".", "VENV": ".venv", "READY": ".venv/ready", "LOG": ".venv/install.log"}.items():
             monkeypatch.setattr(bootstrap, name, root / path)
-        python = make_interpreter(root / ".venv/bin", "python", "3 12 1")
+        python = make_interpreter(root / ".venv/bin", "python", "3 14 1")
         make_interpreter(root / ".venv/bin", "just", "")
         make_files(root, ".venv/install.log")
         monkeypatch.setattr(bootstrap.fcntl, "flock", lambda *_: None)  # normally released at process exit
         monkeypatch.setattr(bootstrap, "PYTHON", python)
         monkeypatch.setattr(bootstrap, "empty_venv", lambda: None)
         monkeypatch.setattr(bootstrap, "run", self._run)
-        make_interpreter(root / "bin", "python3", "3 12 1")
+        make_interpreter(root / "bin", "python3", "3 14 1")
 
     def _run(self, words: list[str], lock: int) -> None:
         if "pip" in words:
@@ -378,7 +383,7 @@ def test_an_installed_copy_of_the_sources_is_replaced(installer: Installer, tmp_
 
 
 def test_a_set_that_uv_has_removed_is_installed_again(installer: Installer, tmp_path: Path) -> None:
-    package = ".venv/lib/python3.12/site-packages/hpack/__init__.py"
+    package = ".venv/lib/python3.14/site-packages/hpack/__init__.py"
     installer.need("peers")
     make_files(tmp_path, package)
     assert installer.need("peers") == ""

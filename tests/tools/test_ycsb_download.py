@@ -6,7 +6,6 @@ import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -68,16 +67,7 @@ def test_ycsb_is_fetched_once(tmp_path: Path, release: str, monkeypatch: pytest.
     assert [path.name for path in tmp_path.iterdir()] == ["ycsb"]
 
 
-def test_ycsb_unpacks_without_tarfile_filters(tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python before 3.11.4 has no extraction filters."""
-    unpack = tarfile.TarFile.extractall
-
-    def extractall(self: Any, path: Any = ".", members: Any = None, *, numeric_owner: bool = False) -> None:
-        self.extraction_filter = lambda member, _: member
-        unpack(self, path, members, numeric_owner=numeric_owner)
-
-    monkeypatch.setattr(tarfile.TarFile, "extractall", extractall)
-    monkeypatch.delattr(tarfile, "data_filter", raising=False)
+def test_a_refused_archive_leaves_nothing_behind(tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch) -> None:
     root = tmp_path / "root"
     root.mkdir()
     assert fetch(monkeypatch, root, f"{release}/outside") == 1

@@ -300,7 +300,7 @@ def _count(scheduler: Scheduler, call: Step) -> dict[str, dict[str, int]]:
 
 
 def measure() -> Counts:
-    """Return the counts of the code in this checkout. This needs CPython 3.11."""
+    """Return the counts of the code in this checkout. This needs CPython 3.14."""
     draw, keys = Random(1), [b"user%019d" % number for number in range(RECORDS)]
     scheduler = Scheduler()
     count = partial(_count, scheduler)

@@ -19,7 +19,6 @@ from tools.bench.peers.launch import Deployment, Members
 from tools.bench.run import READY
 from tools.common.checkout import revision
 from tools.harness.cluster import Cluster
-from tools.harness.interpreters import NO_PYPY, PYPY, pypy_version
 from tools.harness.machines import Machines
 
 RF = "madkv-rf"
@@ -53,12 +52,8 @@ class System:
 
 
 @contextmanager
-def _madkv(
-    root: Path, partitions: int, rf: int, managers: int, tls: bool, pythons: Sequence[str] = ()
-) -> Iterator[Deployment]:
-    cluster = Cluster.local(root, partitions=partitions, rf=rf, managers=managers, tls=tls)
-    cluster.pythons = pythons
-    with cluster:
+def _madkv(root: Path, partitions: int, rf: int, managers: int, tls: bool) -> Iterator[Deployment]:
+    with Cluster.local(root, partitions=partitions, rf=rf, managers=managers, tls=tls) as cluster:
         yield _deployed(cluster)
 
 
@@ -164,20 +159,6 @@ def _of_three_machines(tls: bool) -> System:
     )
 
 
-def _on_pypy(tls: bool) -> System:
-    system = _of_madkv(3, 3, tls=tls)
-    return attrs.evolve(
-        system,
-        name=f"{RF}3-pypy" + (TLS if tls else ""),
-        title=f"{system.title}, PyPy",
-        remarks=f"{system.remarks}; the nodes run on PyPy",
-        missing=lambda: None if pypy_version() else NO_PYPY,
-        version=lambda: f"{system.version()}, PyPy {pypy_version()}",
-        start=lambda root, ordered: _madkv(root, 1, 3, 3, tls, [PYPY]),
-        is_default=False,
-    )
-
-
 _ETCD_THIN = System(
     name="etcd-thin",
     title="etcd, thin clients",
@@ -194,8 +175,6 @@ SYSTEMS: tuple[System, ...] = (
     _of_madkv(1, 1),
     _of_madkv(3, 3, partitions=5),
     _of_madkv(3, 3, tls=True),
-    _on_pypy(tls=False),
-    _on_pypy(tls=True),
     attrs.evolve(
         _of_madkv(3, 3, tls=True),
         name=f"{RF}3-rights{TLS}",

@@ -87,7 +87,7 @@ class Steps:
             stdin=subprocess.DEVNULL,
             stdout=stdout,
             stderr=stderr,
-            env=_environment() | {"MADKV_SEED": self._seed} | (_coverage_environment() if coverage else {}),
+            env=_environment() | {"MADKV_SEED": self._seed},
             text=True,
             start_new_session=True,
         )
@@ -105,7 +105,7 @@ class Steps:
         for process, _ in alive:
             try:
                 process.wait(max(0.0, deadline - time.monotonic()))
-            except (subprocess.TimeoutExpired, KeyboardInterrupt):  # a second Ctrl-C ends the grace period
+            except subprocess.TimeoutExpired, KeyboardInterrupt:  # a second Ctrl-C ends the grace period
                 pass
             try:
                 os.killpg(process.pid, signal.SIGKILL)
@@ -119,14 +119,6 @@ def _environment() -> dict[str, str]:
     Otherwise each pytest worker would spend 5 seconds recompiling the same modules.
     """
     return {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-
-
-def _coverage_environment() -> dict[str, str]:
-    """Return the environment variables for coverage. Since Python 3.12 it can use sys.monitoring, which is faster and
-    traces all greenlets."""
-    if sys.version_info >= (3, 12):
-        return {"COVERAGE_CORE": "sysmon"}
-    return {"MADKV_COVERAGE_CONCURRENCY": "greenlet"}
 
 
 def _delete_coverage_data() -> None:

@@ -32,7 +32,7 @@ def revision() -> str:
     command = ["git", "describe", "--always", "--dirty"]
     try:
         described = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
     return described.stdout.strip()
 

@@ -429,7 +429,7 @@ def address_error(options: argparse.Namespace) -> str | None:
             try:
                 hello = ask(show_address(address), codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
                 router.check_hello(group, replica, hello)
-            except (OSError, ProtocolError, TLSError, WrongPartition):
+            except OSError, ProtocolError, TLSError, WrongPartition:
                 pass  # the service may start later, may support only other clients, or redirects to its managers
     except certificates.CertificatesError:
         return None  # the run will report this

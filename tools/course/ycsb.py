@@ -58,7 +58,6 @@ def fetch(url: str, target: Path) -> None:
             urllib.request.urlopen(url, timeout=TIMEOUT_SECONDS) as response,
             tarfile.open(fileobj=cast(IO[bytes], _ProgressReader(response)), mode="r|gz") as archive,
         ):
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
             archive.extractall(scratch, _checked(archive))
         unpacked = scratch / RELEASE
         if not (unpacked / "bin").is_dir():

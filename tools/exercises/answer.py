@@ -73,7 +73,7 @@ class Answer:
         parameters = ", ".join([*self._names, "result"])
         self._checks = [(each, eval(f"lambda {parameters}: {each.when}", {})) for each in exercise.feedback]
         self._call_ticks = 0
-        if sys.version_info >= (3, 12) and sys.platform == "emscripten":
+        if sys.platform == "emscripten":
             self._limit_iterations()
 
     def install(self) -> None:
@@ -156,23 +156,21 @@ class Answer:
             signal.setitimer(signal.ITIMER_REAL, *timer)
             signal.signal(signal.SIGALRM, handler)
 
-    if sys.version_info >= (3, 12):
+    def _limit_iterations(self) -> None:
+        """Count the jumps in the student's code as ticks. Unlike a trace function, this slows no other code."""
 
-        def _limit_iterations(self) -> None:
-            """Count the jumps in the student's code as ticks. Unlike a trace function, this slows no other code."""
+        def count(code: CodeType, source: int, target: int) -> None:
+            self._call_ticks += 1
+            if self._call_ticks >= CALL_ITERATIONS_MAX:
+                raise _CallTimeout
 
-            def count(code: CodeType, source: int, target: int) -> None:
-                self._call_ticks += 1
-                if self._call_ticks >= CALL_ITERATIONS_MAX:
-                    raise _CallTimeout
-
-            tool, jump = sys.monitoring.DEBUGGER_ID, sys.monitoring.events.JUMP
-            sys.monitoring.use_tool_id(tool, "exercise")
-            sys.monitoring.register_callback(tool, jump, count)
-            codes = [self._code]
-            for code in codes:
-                sys.monitoring.set_local_events(tool, code, jump)
-                codes += [each for each in code.co_consts if isinstance(each, CodeType)]
+        tool, jump = sys.monitoring.DEBUGGER_ID, sys.monitoring.events.JUMP
+        sys.monitoring.use_tool_id(tool, "exercise")
+        sys.monitoring.register_callback(tool, jump, count)
+        codes = [self._code]
+        for code in codes:
+            sys.monitoring.set_local_events(tool, code, jump)
+            codes += [each for each in code.co_consts if isinstance(each, CodeType)]
 
     def _return_line(self, arguments: Sequence[Any]) -> int:
         """Return the line at which the function returns for these arguments."""

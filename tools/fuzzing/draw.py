@@ -8,7 +8,7 @@ from madkv.errors import MadKVError
 T = TypeVar("T")
 
 
-def refused(declared: type[Exception] | tuple[type[Exception], ...], decode: Callable[[], T]) -> T | None:
+def refused[T](declared: type[Exception] | tuple[type[Exception], ...], decode: Callable[[], T]) -> T | None:
     """Return the decoder's result, or None if it raised a declared error. Any other error propagates."""
     try:
         return decode()

@@ -8,6 +8,7 @@ import hashlib
 import os
 import platform
 import re
+import shutil
 import subprocess
 import sys
 from importlib import metadata
@@ -35,23 +36,25 @@ def _release() -> str:
 
 def cached_path() -> Path:
     """Return where the image's tar file is kept. Its name changes with the requirements and with this module."""
-    inputs = _release(), _requirements(), CONSTRAINTS.read_text(), Path(__file__).read_text()
+    inputs = _release(), sys.version, _requirements(), CONSTRAINTS.read_text(), Path(__file__).read_text()
     key = hashlib.sha256(repr(inputs).encode()).hexdigest()
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "madkv" / f"base-{key[:12]}.tar"
 
 
 def make(path: Path) -> None:
     """Write the image's tar file, from the package sources of apt and pip. Raises ServiceError."""
+    if sys.base_prefix == "/usr":
+        raise ServiceError("the base image gets a copy of this Python, so set MADKV_PYTHON to one outside /usr/bin")
     path.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=path.parent) as scratch:
         root, archive = Path(scratch, "root"), Path(scratch, "base.tar")
-        options = ["--variant=essential", "--include=python3,python3-venv"]
+        options = ["--variant=essential"]
         options += ['--aptopt=Acquire::Check-Valid-Until "false"']  # A mirror may be a snapshot.
         options += [f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "man", "locale")]
         # mmdebstrap mounts /dev and /proc in the new root. In a namespace, those mounts cannot outlive it.
         _run("unshare", "--mount", "mmdebstrap", "--quiet", *options, _release(), root)
-        # Some requirements depend on the version of Python, and pip takes that of the interpreter that it runs on.
-        pip = [sys.executable, "-m", "pip", f"--python={root}/usr/bin/python3"]
+        shutil.copytree(sys.base_prefix, root / "usr/local", symlinks=True, dirs_exist_ok=True)
+        pip = [sys.executable, "-m", "pip"]
         download = ["download", "--quiet", "--only-binary=:all:", f"--constraint={CONSTRAINTS}"]
         _run(*pip, *download, "--dest", root / "wheels", *_requirements())
         (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")

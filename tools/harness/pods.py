@@ -5,6 +5,7 @@ All share one command line. Each has its own network namespace, host name, hosts
 
 import secrets
 import subprocess
+import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -77,7 +78,7 @@ class Pods(Cluster):
         """Return the command that enters a pod and starts its machine."""
         enter = ["unshare", "--uts", "sh", "-c", _ENTER, self._names[node], str(self.directory(node).parent)]
         enter += ["env", *(f"--unset={name}" for name in environment(self.certificates))]  # the clients' certificate
-        return [*self.network.command(node), *enter, self.python(node), "-m", "madkv.cli", *self._arguments]
+        return [*self.network.command(node), *enter, sys.executable, "-m", "madkv.cli", *self._arguments]
 
     def start(self, node: NodeId) -> None:
         """Start a pod, without waiting for it."""

@@ -83,7 +83,7 @@ def read_session(text: bytes) -> Session:
     """Parse the contents of a session file, in UTF-8 or UTF-16. Raises BadSession."""
     try:
         data = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise BadSession("not a laboratory session: it is not JSON") from None
     if not isinstance(data, dict) or "steps" not in data:
         raise BadSession("not a laboratory session: it has no steps")

@@ -88,7 +88,7 @@ def find(root: Path) -> list[tuple[psutil.Process, str]]:
             if name is None or name == THIS_MODULE:
                 continue
             interpreter = interpreter_of(process, words[0])
-        except (psutil.NoSuchProcess, psutil.AccessDenied, OSError):
+        except psutil.NoSuchProcess, psutil.AccessDenied, OSError:
             continue  # it has exited or belongs to another user
         if interpreter is not None and interpreter.parent == bin_directory:
             found.append((process, name + node_name(words)))

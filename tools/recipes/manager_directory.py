@@ -22,7 +22,7 @@ def manager_directory(given: str, port: str, servers: str) -> str:
     try:
         if _servers_in(other) == parse_addresses(servers) and not _servers_in(given):
             return other
-    except (MadKVError, OSError):
+    except MadKVError, OSError:
         pass  # The manager explains an invalid list or an unreadable directory.
     return given
 

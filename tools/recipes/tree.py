@@ -5,7 +5,6 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TypeAlias
 
 from tools.common.checkout import checkout
 from tools.common.entry_point import run_tool
@@ -13,7 +12,7 @@ from tools.common.entry_point import run_tool
 BY_PRODUCTS = frozenset(
     ".git .venv .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache __pycache__ build dist report ycsb".split()
 )
-Tree: TypeAlias = "dict[str, Tree]"
+type Tree = dict[str, Tree]
 
 
 def paths_in_git(root: Path) -> list[str] | None:
@@ -21,7 +20,7 @@ def paths_in_git(root: Path) -> list[str] | None:
     command = ["git", "-C", str(root), "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     try:
         listed = subprocess.run(command, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
     paths = [os.fsdecode(path) for path in listed.stdout.split(b"\0") if path]
     return [path for path in paths if os.path.lexists(root / path)] or None

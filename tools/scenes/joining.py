@@ -107,7 +107,6 @@ def dead_machine_leaves(sandbox: Sandbox) -> None:
 def copy_goes_on_alone(sandbox: Sandbox) -> None:
     """A cluster's other machine seems lost, so this one forces a new cluster. Later the other one restarts."""
     with tarfile.open(JOINED) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(sandbox.path)
     ids = []
     for what in ("the original cluster has", "the forced new cluster has"):

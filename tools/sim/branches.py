@@ -1,6 +1,6 @@
 """Run seeds, and list the branches of `madkv/raft` and `madkv/replica` that none of them takes.
 
-Passing seeds say nothing about those. Before Python 3.14, the measurement makes the run several times as long.
+Passing seeds say nothing about those.
 """
 
 import json

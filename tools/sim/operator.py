@@ -60,7 +60,7 @@ class Operator:
                     break
             except Rejected:
                 pass  # the node is down, or the managers cannot reach it
-            except (_AnswerLost, Interrupted, Refused, ConnectError, ConnectionClosed, ProtocolError):
+            except _AnswerLost, Interrupted, Refused, ConnectError, ConnectionClosed, ProtocolError:
                 at = (at + 1) % len(self._addresses)
             await task.deferLater(self._reactor, PAUSE_SECONDS)
         self._world.note("told where it is", lambda: f"{node} at {host}")
@@ -94,7 +94,7 @@ class Operator:
                     await self._ask(self._addresses[at], codec.REPLACE_DISK, field(b"node", str(node).encode()))
                     self._world.note("disk given up", lambda: str(node))
                     break
-                except (_AnswerLost, Interrupted):
+                except _AnswerLost, Interrupted:
                     self._world.note("answer lost", lambda: f"to replace-disk {node}")
                     await task.deferLater(self._reactor, UNKNOWN_SECONDS)
                 except Rejected as error:
@@ -103,7 +103,7 @@ class Operator:
                 except Refused as error:
                     leader = error.leader if isinstance(error, NotLeader) else None
                     at = leader if leader is not None else (at + 1) % len(self._addresses)
-                except (ConnectError, ConnectionClosed, ProtocolError):
+                except ConnectError, ConnectionClosed, ProtocolError:
                     at = (at + 1) % len(self._addresses)
             await task.deferLater(self._reactor, PAUSE_SECONDS)
         self._replacing.discard(node)

@@ -224,7 +224,7 @@ class Background:
             return
         try:
             self.run(work, seconds)
-        except (TimedOut, Abandoned):
+        except TimedOut, Abandoned:
             pass  # the thread keeps trying, or has stopped
 
     def is_gone(self) -> bool:

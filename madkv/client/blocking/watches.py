@@ -9,12 +9,12 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from types import FrameType
-from typing import Any, Generic, Self, TypeVar, overload
+from typing import Any, Self, TypeVar, overload
 
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.green import Opener
 from madkv.client.coordination.live_copy import LiveCopy, Pairs
-from madkv.client.coordination.watches import Change, Item, Watch, WatchedRange
+from madkv.client.coordination.watches import Change, Watch, WatchedRange
 from madkv.client.core.link import CLOSED
 from madkv.client.io.event_loop import Waiter
 from madkv.client.io.interrupts import is_from_signal_handler, is_running
@@ -28,7 +28,7 @@ POLL_SECONDS_MIN = 0.001
 """The shortest wait for a change. Without it, a loop of polls would keep the GIL from the background thread."""
 
 
-class _Fetcher(Watch[Item]):
+class _Fetcher[Item](Watch[Item]):
     """Waits on the background thread for a watch's next change, also between two calls of `poll`.
 
     If the wait were suspended instead, its deadlines would pass meanwhile, and a pause would look like an outage.
@@ -87,7 +87,7 @@ class Readers:
                 watch._stop_soon()
 
 
-class BlockingWatch(Generic[Item]):
+class BlockingWatch[Item]:
     """An iterator over the changes to a range. The client's background thread fetches them."""
 
     _fetcher: _Fetcher[Item] | None = None

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import TypeVar
 
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
@@ -22,8 +21,6 @@ from madkv.wire.transactions import (
 )
 from madkv.wire.writes import ADD, DELETE_RANGE, EXPIRE, PUT, PUT_FOR
 
-Key = TypeVar("Key", bound=bytes | str)
-"""The key type of the mapping that `put_many` takes. A union would not do, because mappings are invariant in it."""
 FIRST_KEY = b"\0"
 PUT_MANY_PAIRS = 1000
 """The number of pairs that `put_many` has in flight. They fit into one session."""
@@ -57,7 +54,8 @@ def expiring(value: bytes | str, seconds: float | timedelta) -> bytes:
     return encode_expiring(check_value(value), check_ttl(seconds))
 
 
-async def put_many(
+# A union in place of `Key` would not do, because mappings are invariant in their key type.
+async def put_many[Key: bytes | str](
     calls: CallsInFlight,
     pairs: Mapping[Key, bytes | str] | Iterable[tuple[bytes | str, bytes | str]],
     seconds: float | timedelta | None,

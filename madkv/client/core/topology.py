@@ -80,5 +80,5 @@ def _format_address(address: str | Address) -> str:
         return address
     try:
         return show_address(address)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument(f"{address!r} is not an address; write HOST:PORT as text") from None

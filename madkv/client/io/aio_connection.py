@@ -128,8 +128,7 @@ async def connect(address: Address, try_seconds: float, tls: TLSFiles | None = N
 async def _connected(found: list[Any], try_seconds: float, cipher: Cipher | None) -> AsyncConnection:
     """Connect a socket, then attach the protocol to it.
 
-    `create_connection` could try several addresses itself, but uvloop lacks `happy_eyeballs_delay`, and in asyncio that
-    option fails with eager tasks before Python 3.13.1.
+    `create_connection` could try several addresses itself, but uvloop lacks `happy_eyeballs_delay`.
     """
     loop = asyncio.get_running_loop()
     sock = await (_connect_socket(found[0]) if len(found) == 1 else _connect_first(found))

@@ -85,7 +85,7 @@ async def _pause(driver: Driver, seconds_max: float) -> None:
 _attempts: WeakValueDictionary[object, _Attempts] = WeakValueDictionary()
 
 
-async def limited(driver: Driver, address: Address, tls: TLSFiles | None, connect: Callable[[], Awaitable[T]]) -> T:
+async def limited[T](driver: Driver, address: Address, tls: TLSFiles | None, connect: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `connect`. With TLS, first wait for a free slot.
 
     If an attempt fails, and none has succeeded since it began, those that are waiting raise its error too.

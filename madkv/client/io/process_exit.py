@@ -18,7 +18,7 @@ def at_child_exit(handler: Handler) -> None:
     entry = process_mark(), handler
     if util and sys.modules["multiprocessing"].parent_process() is not None and entry not in _registered:
         _registered.add(entry)
-        util.Finalize(None, _after_threads, (handler,), exitpriority=0)  # runs before the child joins its own children
+        util.Finalize(None, handler, exitpriority=0)  # runs after the child has joined its threads, before its children
 
 
 def other_threads() -> list[threading.Thread]:
@@ -34,24 +34,5 @@ def other_threads() -> list[threading.Thread]:
 def _may_be_alive(thread: threading.Thread) -> bool:
     try:
         return thread.is_alive()
-    except RuntimeError:  # since Python 3.12, for a greenlet or another thread that `threading` did not start
+    except RuntimeError:  # for a greenlet or another thread that `threading` did not start
         return True
-
-
-def _after_threads(handler: Handler) -> None:
-    if all(each.daemon for each in other_threads()):
-        handler()
-    else:  # Python 3.11 runs the finalisers before it joins the threads, which may still need their locks
-        _LastThread(target=handler, name="madkv exit", daemon=False).start()
-
-
-class _LastThread(threading.Thread):
-    """A thread that delays the exit until it has joined all non-daemon threads and run its target."""
-
-    # Once started, it reports itself as a daemon. Otherwise a thread that joins all non-daemon threads would deadlock.
-    daemon = property(threading.Thread.is_alive)
-
-    def run(self) -> None:
-        while running := [each for each in other_threads() if not each.daemon]:
-            running[0].join()
-        super().run()

@@ -68,7 +68,7 @@ def decode(value: bytes) -> Envelope | None:
     line, _, body = value.partition(b"\n")
     try:
         envelope = loads(line)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
     match envelope:
         case {"madkv": version, "headers": {}, "properties": {"delivery_info": {}, "delivery_tag": str()}}:
@@ -80,7 +80,7 @@ def delay_of(message: Envelope) -> float:
     """Return the seconds until a task's ETA. It waits in the store, so that it occupies no worker meanwhile."""
     try:
         eta = datetime.fromisoformat(message["headers"]["eta"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return 0
     return max(0, eta.replace(tzinfo=eta.tzinfo or UTC).timestamp() - time.time())  # as Celery's worker reads it
 

@@ -3,7 +3,6 @@
 import re
 import zlib
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from madkv.gateway.commands.keys import Glob
 from madkv.gateway.commands.table import SYNTAX_ERROR
@@ -12,8 +11,6 @@ from madkv.gateway.numbers import INTEGER_MAX, at_least, integer, symmetric_inte
 from madkv.gateway.resp import NULL_ARRAY, WORD_OVERHEAD_BYTES, Error, Pairs, Refusal, Reply, check_reply_size
 from madkv.gateway.values import Container, Hash, Set, SortedSet
 from madkv.gateway.view import View
-
-T = TypeVar("T")
 
 PAGE_MEMBERS_MIN = 1000
 """Each page of a scan reads the whole container, so a smaller COUNT is raised to this."""
@@ -47,7 +44,7 @@ def store(view: View, key: bytes, container: Container) -> int:
     return len(container)
 
 
-def sample(view: View, items: Iterable[T], count: int) -> list[T]:
+def sample[T](view: View, items: Iterable[T], count: int) -> list[T]:
     """Return up to `count` distinct items at random. For a negative count, return that many, with repetitions."""
     if not (left := list(items)):
         return []

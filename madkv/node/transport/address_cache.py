@@ -49,7 +49,7 @@ class AddressCache(dict[str, Address]):
         self._lock = Lock()
         try:
             text = "" if self._path is None else read_text(self._path)
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             text = ""
         header, *lines = text.splitlines() or [""]
         for line in lines if header == self._header else ():

@@ -73,7 +73,7 @@ class Discovery:
         """
         try:
             status: Status = json.loads(codec.take_answer_blob(response, b"status"))
-        except (MadKVError, ValueError, RecursionError):
+        except MadKVError, ValueError, RecursionError:
             return False
         return (
             isinstance(status, dict)

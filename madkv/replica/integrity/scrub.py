@@ -100,7 +100,7 @@ class Scrub:
                 self._is_idle = False
                 began = self._clock.seconds()
                 await self._read_all()
-            except (CancelledError, ConnectingCancelledError):
+            except CancelledError, ConnectingCancelledError:
                 return
             except Damaged as error:
                 if not self._storage.damage:

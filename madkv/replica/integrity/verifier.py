@@ -7,7 +7,6 @@ a leader that is about to be the source of a damaged follower's rebuild.
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
-from typing import TypeVar
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, succeed
@@ -28,10 +27,8 @@ from madkv.storage.sums import STEP_BYTES, STEP_RECORDS, Audit
 UPGRADE_POLL_SECONDS = 3.0
 """How long a store without sums waits before each attempt to compute them."""
 
-T = TypeVar("T")
 
-
-def read_on_thread(readers: Readers, view: StoredView, work: Callable[[], T]) -> Deferred[T]:
+def read_on_thread[T](readers: Readers, view: StoredView, work: Callable[[], T]) -> Deferred[T]:
     """Run `work`, which reads a view. Close the view once the thread has finished, even after a cancellation."""
     finished = Deferred[T]()
 

@@ -88,7 +88,7 @@ class Identity:
                 if len(disk) != DISK_ID_BYTES:
                     raise ValueError("not an identity")
                 return cls(cluster, node, disk, layout, facts.get("tls") is True)
-        except (OverflowError, KeyError, TypeError, AttributeError, RecursionError):
+        except OverflowError, KeyError, TypeError, AttributeError, RecursionError:
             raise ValueError("not an identity") from None
         raise WrongDirectory(f"layout {layout}; this version of MadKV knows layouts up to {LATEST}")
 

@@ -124,7 +124,7 @@ class MachineRecord:
                 "join": None if facts["join"] is None else tuple(map(parse_address, facts["join"])),
             }
             return cls(**facts)
-        except (KeyError, TypeError, AttributeError, RecursionError, InvalidArgument):
+        except KeyError, TypeError, AttributeError, RecursionError, InvalidArgument:
             raise ValueError("not a machine record") from None
 
 
@@ -147,7 +147,7 @@ def read_record(root: Path) -> MachineRecord | None:
     path = root / RECORD_FILE
     try:
         return MachineRecord.from_json(read_text(path))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise WrongDirectory(f"{path} cannot be read: {reason(error, path)}") from None

@@ -65,7 +65,7 @@ def read_rebuild(directory: Path) -> RebuildRecord | None:
         facts = json.loads(read_text(directory / REBUILD_FILE))
         decoded = {name: bytes.fromhex(facts[name]) for name in _IN_HEX}
         return RebuildRecord(**facts | decoded | {"at": int(facts["at"])})
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         return None
 
 

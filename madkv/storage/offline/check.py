@@ -397,7 +397,7 @@ class _TableChecker:
             return
         try:
             identity = Identity.from_json(unseal(IDENTITY_KEY, record).decode())
-        except (WrongDirectory, ValueError):
+        except WrongDirectory, ValueError:
             report.damaged("meta: the identity cannot be read")
             return
         if report.identity is None:
@@ -450,7 +450,7 @@ class _TableChecker:
             try:
                 entry = decode_entry(key, record)
                 configuration = Configuration.decode(entry.payload) if entry.kind is EntryKind.CONFIGURATION else None
-            except (Damaged, ValueError):
+            except Damaged, ValueError:
                 damaged(f"{name}: a record is not a log entry", f"entry {index}")
                 members = None if counts_for_members else members
                 continue

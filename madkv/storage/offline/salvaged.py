@@ -177,7 +177,7 @@ class SalvagedStore:
         found = self._file.walk(pieces, *Pieces.key_range(table, key)) if pieces else ()
         return b"".join(each[1] for each in found if not isinstance(each, Damaged))
 
-    def _records(self, table: int, start: bytes, before: bytes = END) -> Generator[tuple[bytes, bytes], None, None]:
+    def _records(self, table: int, start: bytes, before: bytes = END) -> Generator[tuple[bytes, bytes]]:
         yield from filter(None, self._intact(self._trees[table], table, start, before))
 
     def unflushed_entries(self) -> Iterator[Entry | None]:
@@ -226,7 +226,7 @@ class SalvagedStore:
         """Return a row of the sessions table, or None."""
         return dict(self._records(SESSIONS, key, key + b"\0")).get(key)
 
-    def rows(self, start: bytes) -> Generator[tuple[bytes, bytes], None, None]:
+    def rows(self, start: bytes) -> Generator[tuple[bytes, bytes]]:
         """Yield the rows of the sessions table from `start` on."""
         return self._records(SESSIONS, start)
 

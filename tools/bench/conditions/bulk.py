@@ -126,7 +126,7 @@ class Run:
                 await threads.deferToThread(self._operate)
             else:
                 cells = await self._operate_beside_puts(reactor, pairs)
-        except (MadKVError, ServiceError):
+        except MadKVError, ServiceError:
             if not any(each.killed() for each in self._cgroups):
                 raise
         finally:

@@ -26,7 +26,7 @@ def connect(addresses: str) -> EtcdStore:
             try:
                 caller = caller or Caller(next(members), ATTEMPT_SECONDS)
                 return caller.call(path, request, response)
-            except (RpcError, OSError):
+            except RpcError, OSError:
                 if caller is not None:
                     caller.close()
                 caller = None
