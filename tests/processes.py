@@ -277,6 +277,6 @@ def pytest_command(directory: Path, program: str, *options: str) -> list[str | P
     (directory / "test_program.py").write_text(program)
     main = "import sys, madkv, pytest; sys.exit(pytest.main())"
     plugin = ["-p", "no:madkv", "-p", "madkv.pytest_plugin"]  # this checkout may have been installed without it
-    warnings = ["-W", "error", "-W", "ignore:This process:DeprecationWarning"]  # Python 3.12 warns about forks
+    warnings = ["-W", "error", "-W", "ignore:This process:DeprecationWarning"]  # Python warns about forks
     words = ["-p", "no:cacheprovider", *plugin, *warnings, *options, "--rootdir", directory, directory]
     return [sys.executable, "-c", main, *words]

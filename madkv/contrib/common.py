@@ -19,7 +19,7 @@ from madkv.model.advice import missing_package
 TIMEOUT_SECONDS = 10.0
 """The default timeout of a call: much longer than a leader election, and shorter than gunicorn's worker timeout."""
 
-SUPPORTED = {"celery": "celery>=5.5,<6", "django": "Django>=4.0,<7", "limits": "limits>=4.1,<6"}
+SUPPORTED = {"celery": "celery>=5.5,<6", "django": "Django>=5.2,<7", "limits": "limits>=4.1,<6"}
 """The requirement of each extra, as in setup.py. MadKV's own metadata can be stale in an editable installation."""
 
 _clients: dict[object, BlockingClient] = {}

@@ -233,18 +233,12 @@ def visit(session_key: str) -> tuple[int, str]:
     return int(response.content), response.cookies["sessionid"].value
 
 
-def read_asynchronously(session: SessionStore, name: str) -> Any:
-    if hasattr(session, "aget"):  # since Django 5.1
-        return asyncio.run(session.aget(name))
-    return asyncio.run(session.aload()).get(name)
-
-
 def test_a_session_lasts_for_its_age(cache: MadKVCache, clock: WallClock) -> None:
     visits, key = visit("madeupbythebrowser")
     assert visits == 1 and key != "madeupbythebrowser"
     clock.now += 89 * DAY
     assert visit(key) == (2, key)
-    assert read_asynchronously(SessionStore(key), "visits") == 2
+    assert asyncio.run(SessionStore(key).aget("visits")) == 2
     clock.now += 90 * DAY
     visits, new_key = visit(key)
     assert visits == 1 and new_key != key
@@ -253,7 +247,7 @@ def test_a_session_lasts_for_its_age(cache: MadKVCache, clock: WallClock) -> Non
 def test_a_session_that_cannot_be_unpickled_starts_afresh(cache: MadKVCache) -> None:
     _, key = visit("")
     cache.set(SessionStore(key).cache_key, {"visits": 5, "basket": Removed()})
-    assert read_asynchronously(SessionStore(key), "visits") is None
+    assert asyncio.run(SessionStore(key).aget("visits")) is None
     visits, new_key = visit(key)
     assert visits == 1 and new_key != key
 
@@ -264,5 +258,5 @@ def test_an_outage_logs_nobody_out(silent_address: str) -> None:
         with pytest.raises(TimedOut):
             session.get("user")
         with pytest.raises(TimedOut):
-            read_asynchronously(session, "user")
+            asyncio.run(session.aget("user"))
         assert not session.is_empty(), "the middleware would delete the cookie"

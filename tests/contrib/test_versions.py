@@ -20,8 +20,8 @@ def test_the_supported_versions_are_those_that_the_extra_installs(extra: str) ->
     ("backend", "extra", "version"),
     [
         ("celery", "celery", "5.4.0"),
-        ("django", "django", "3.2.25"),
-        ("django_testing", "django", "3.2"),
+        ("django", "django", "5.1.15"),
+        ("django_testing", "django", "4.2"),
         ("limits", "limits", "3.14.1"),
     ],
 )
