@@ -68,10 +68,10 @@ async function load(session, at, origin) {
 }
 
 // Return the arguments with which `load` returns to what is shown now.
-const shown = () => [page.session, page.state.now, page.origin];
+const undoStep = () => [page.session, page.state.now, page.origin];
 
 async function loadUndoably(session, at, origin) {
-  const previous = page.state && shown();
+  const previous = page.state && undoStep();
   await load(session, at, origin);
   if (previous) page.undoStack.push(previous);
   keepSession();
@@ -223,7 +223,7 @@ const storageKey = () => `madkv session ${JSON.stringify(page.file)}`;
 
 function keepSession() {
   try {
-    sessionStorage.setItem(storageKey(), JSON.stringify([...page.undoStack.slice(-UNDOS_KEPT), shown()]));
+    sessionStorage.setItem(storageKey(), JSON.stringify([...page.undoStack.slice(-UNDOS_KEPT), undoStep()]));
     onbeforeunload = null;
   } catch {
     onbeforeunload = (event) => event.preventDefault(); // The storage is blocked or full, so ask before a reload.
