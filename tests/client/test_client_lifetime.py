@@ -212,7 +212,9 @@ def test_looking_for_a_signal_handler_keeps_the_variables_of_a_traced_frame() ->
 
     with ThreadPoolExecutor(1) as thread:  # replacing the main thread's trace function would disturb coverage
         thread.submit(sys.settrace, trace).result()
-        assert thread.submit(traced).result() == 1
+        result = thread.submit(traced)
+        thread.submit(sys.settrace, None)  # On Python 3.15.1, pytest crashes after a thread has exited with one.
+    assert result.result() == 1
 
 
 def test_a_finaliser_closes_a_watching_client_at_exit(server: ServerProcess) -> None:
