@@ -53,17 +53,15 @@ class Steps:
         self._processes: list[tuple[subprocess.Popen[str], signal.Signals]] = []
         """The processes, each with the signal that stops it."""
 
-    def run(self, step: str, *command: str, coverage: bool = False) -> None:
-        """Run a step as `python -m COMMAND`, with inherited stdout and stderr. `coverage` enables coverage
-        measurement.
-        """
+    def run(self, step: str, *command: str) -> None:
+        """Run a step as `python -m COMMAND`, with inherited stdout and stderr."""
         print(f"\n== {step}", flush=True)
-        self._run(step, command, signal.SIGINT, coverage=coverage)
+        self._run(step, command, signal.SIGINT)
 
     def run_pytest(self, step: str, *options: str, coverage: bool = False) -> None:
         """Run tests. The step fails if `options` select none."""
         command = ["pytest", f"--hypothesis-seed={self._seed}", *options]
-        self.run(step, *(["coverage", "run", "-m"] if coverage else []), *command, coverage=coverage)
+        self.run(step, *(["coverage", "run", "-m"] if coverage else []), *command)
 
     def run_in_background(self, step: str, *command: str) -> None:
         """Run a step concurrently with others, and print its output when it exits. It must not spawn processes."""
@@ -78,7 +76,6 @@ class Steps:
         stop_signal: signal.Signals,
         stdout: int | None = None,
         stderr: int | None = None,
-        coverage: bool = False,
     ) -> str:
         began = time.monotonic()
         process = subprocess.Popen(
@@ -132,11 +129,10 @@ def run_tests(steps: Steps, pytest_options: Sequence[str], coverage: bool) -> No
         _delete_coverage_data()
     steps.run_pytest("pytest", *ON_TWO_CORES, *pytest_options, coverage=coverage)
     if coverage:
-        steps.run("coverage data", "coverage", "combine", "--quiet", coverage=True)
+        steps.run("coverage data", "coverage", "combine", "--quiet")
         steps.run(
             f"coverage of production code >= {COVERAGE_PERCENT_MIN} %",
             *("coverage", "report", f"--omit={NOT_PRODUCTION}", f"--fail-under={COVERAGE_PERCENT_MIN}"),
-            coverage=True,
         )
 
 
