@@ -47,17 +47,6 @@ def _limit_subprocess_coverage(request: pytest.FixtureRequest) -> Iterator[None]
         yield
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _without_a_sigchld_handler() -> None:
-    """Remove the reactor's SIGCHLD handler. Only `reactor.spawnProcess` needs it, and no test uses that.
-
-    Only the main thread runs signal handlers. If a child exits while it waits in `Thread.join`, the signal stays
-    pending. On Python 3.11, a thread that coverage traces then makes no progress, so the wait would never end.
-    """
-    running: Any = reactor
-    running.callWhenRunning(signal.signal, signal.SIGCHLD, signal.SIG_DFL)
-
-
 MEMORY_BYTES_MAX = 10 << 30
 """RLIMIT_DATA of a test process and of each of its children. A test that exceeds it fails.
 

@@ -8,7 +8,7 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 
 from madkv.client.bounds import Bound, refuses_lone_bound
 from madkv.client.coordination.key_info import KeyInfo
@@ -46,10 +46,6 @@ class Started(Deferred[T], Coroutine[Deferred[T], Any, T]):
             super().cancel()
         else:
             self._running.cancel()
-
-    def __await__(self) -> Generator[Any, None, T]:
-        # If this object were yielded itself, Twisted 24.7 would take it for another coroutine to run.
-        return (yield from succeed(None).addCallback(lambda _: self))
 
     @cached_property
     def _steps(self) -> Generator[Any, Any, T]:

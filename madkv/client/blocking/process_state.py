@@ -9,8 +9,6 @@ out. To keep writes in order, the next write to its key waits for it, and so doe
 `delete_range`.
 """
 
-from __future__ import annotations
-
 import _thread
 import sys
 from collections.abc import Callable
