@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 
+from madkv.raft.messages import VoteReply
 from tests.simulation.student import Student, led_by_s1
 from tools.lab.explain import NO_LEADER, NO_QUORUM, NO_QUORUM_YET
 from tools.lab.scenarios import SPLIT_VOTE
@@ -68,10 +69,38 @@ def test_a_replica_with_a_stalled_disk_is_not_said_to_vote():
 
 def test_no_replica_is_said_to_vote_for_two_candidates_of_one_term():
     student = Student(SPLIT_VOTE.prepare())
-    student.run_until(lambda: all(each["votedFor"] for each in student.view["replicas"] if each["role"] != "down"))
-    said = [each["chances"] for each in student.view["replicas"] if each["role"] == "candidate"]
-    first, second = (set(re.findall(r"S\d", re.search(r"in term 1: (.*?)\.", each)[1])) for each in said)
-    assert first and second and first.isdisjoint(second)
+    assert student.replica(2)["chances"].startswith(
+        "Would vote for S2 in term 1: no one for certain. Undecided until the first request arrives: S3 and S4. "
+    )
+    while not all(each["votedFor"] for each in student.view["replicas"][1:]):
+        student.wait(5)
+        said = [student.replica(number)["chances"] for number in (2, 5)]
+        first, second = (set(re.findall(r"S\d", re.search(r"in term 1: (.*?)\.", each)[1])) for each in said)
+        assert first.isdisjoint(second)
+    assert (first, second) == ({"S3"}, {"S4"})
+
+
+def test_a_split_vote_is_named_with_its_rule_and_its_remedy():
+    student = Student(SPLIT_VOTE.prepare())
+    assert "is split" not in student.blockers and "timeout" not in student.blockers
+    student.run_until(lambda: [3, True] in student.replica(2)["votes"] and [4, True] in student.replica(5)["votes"])
+    assert student.view["reasons"][:2] == [
+        f"{NO_LEADER}. There is no leader. S2, S3, S4 or S5 can win it, and it starts when an election timeout expires",
+        "The vote of term 1 is split: a replica votes only once in a term, so no candidate can get a majority",
+    ]
+    assert "(S2, S3). Not S1: it is down. Not S4: it has voted for S5 in that term" in student.blockers
+    student.run_until(lambda: student.lab.group.leader)
+    assert "is split" not in student.blockers
+
+
+def test_a_vote_in_flight_counts_although_its_voter_has_died():
+    student = Student(Session(2, 3, (), 0))
+    student.do("lose power", 3)
+    student.do("time out", 1)
+    student.run_until(lambda: student.in_flight(2, 1, VoteReply))
+    student.do("lose power", 2)
+    assert student.replica(1)["chances"] == "Would vote for S1 in term 1: S2. Not S3: it is down."
+    student.run_until(lambda: student.replica(1)["role"] == "leader")
 
 
 def test_an_election_in_progress_is_not_said_to_await_a_timeout():

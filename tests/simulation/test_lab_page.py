@@ -399,10 +399,20 @@ def test_a_reload_does_not_follow_the_link_in_the_address_again(page):
 
 def test_a_page_that_the_browser_has_cached_continues_the_latest_session(page):
     """Another page of the same tab may have changed the session. The local server's pages are never cached."""
-    moment = page.moment
+    moment, latest = page.moment, page.value("sessionStorage.getItem(storageKey())")
+    page.choose("3")
+    page.value("dispatchEvent(new PageTransitionEvent('pagehide', { persisted: true }))")
+    page.value(f"sessionStorage.setItem(storageKey(), {json.dumps(latest)})")
+    page.go_to(100)  # A page that was left running goes on until the reload takes effect.
     revive = "dispatchEvent(new PageTransitionEvent('pageshow', { persisted: true }))"
     page.wait_for_next_load(lambda: page.value(revive))
     assert page.moment == moment
+
+
+def test_a_reload_follows_a_link_that_has_not_opened_yet(page):
+    page.value("history.pushState(null, '', '#split-vote')")  # Unlike a pasted address, this fires no event.
+    page.reload()
+    assert page.value("page.session.scenario") == "split-vote"
 
 
 def test_a_list_keeps_its_place_during_a_run(page):

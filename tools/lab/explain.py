@@ -7,7 +7,7 @@ from itertools import combinations
 
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.core import RaftCore, Role
-from madkv.raft.messages import PreVote, Vote
+from madkv.raft.messages import PreVote, Vote, VoteReply
 from tools.lab.lab import ClientRequest, Lab, core_of
 from tools.lab.quorums import Obstacle, Quorums, Support, fault_between
 from tools.sim.group import Machine
@@ -40,10 +40,9 @@ def blockers(lab: Lab) -> list[str]:
     for machine, core in quorums.cores.items():
         if core.is_voter and _is_removed(lab, quorums, machine):
             lines.append(f"{machine} lacks the entry that removes it, so it still counts the old voters")
-        why_not = ""
-        if core.role is Role.PRE_CANDIDATE:
-            why_not = _refusals(_voters_by_objection(lab, machine, core, is_pre=True))
-        lines += [f"{machine} {wait.text}{why_not}" for wait in waits_of(core, lab.group.machines, lab.name)]
+        lines += [f"{machine} {wait.text}" for wait in waits_of(core, lab.group.machines, lab.name)]
+        if core.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):  # Its last wait is for votes.
+            lines[-1] += _refusals(_voters_by_objection(lab, machine, core, is_pre=core.role is Role.PRE_CANDIDATE))
         lines += _about_queued_writes(machine, core)
     return lines
 
@@ -54,9 +53,10 @@ def _why_no_write_commits(lab: Lab, quorums: Quorums) -> Iterator[str]:
     leader = next((each for each in quorums.leaders if each.machine is lab.group.leader), None)
     winners = f"{_listed(electable, 'or')} can win it" if electable else ""
     if electable and leader is None:
-        is_running = any(quorums.cores[machine].role is not Role.FOLLOWER for machine in electable)
+        is_running = any(_is_in_the_running(lab, machine, quorums.cores[machine]) for machine in electable)
         when = "" if is_running else ", and it starts when an election timeout expires"
         yield f"{NO_LEADER}. There is no leader. {winners}{when}"
+        yield from _about_split_vote(lab, quorums)
     elif electable and leader is not None:
         yield f"{NO_LEADER}. {winners}. The leader, {leader.machine}, {_shortfall(lab, leader)}"
     elif leader is not None:
@@ -69,6 +69,22 @@ def _why_no_write_commits(lab: Lab, quorums: Quorums) -> Iterator[str]:
         yield f"{NO_QUORUM}. Every voter is down or has a stalled disk, so none can win an election"
     if lab.network.cut:
         yield f"Cut links: {_cut_links(lab)}"
+
+
+def _is_in_the_running(lab: Lab, machine: Machine, core: RaftCore) -> bool:
+    """Return whether a replica has begun an election that it has not lost yet."""
+    if core.role is not Role.CANDIDATE:
+        return core.role is Role.PRE_CANDIDATE
+    return core.configuration.is_quorum([core.member, *(each.member for each in _willing(lab, machine, core))])
+
+
+def _about_split_vote(lab: Lab, quorums: Quorums) -> Iterator[str]:
+    """Explain an election that all of its several candidates have lost."""
+    term = max(core.term for core in quorums.cores.values())
+    candidates = _candidates(lab, term)
+    if len(candidates) > 1 and not any(_is_in_the_running(lab, *each) for each in candidates.items()):
+        why = "a replica votes only once in a term, so no candidate can get a majority"
+        yield f"The vote of term {term} is split: {why}"
 
 
 def _shortfall(lab: Lab, support: Support) -> str:
@@ -152,10 +168,29 @@ def chances(lab: Lab, candidate: Machine, core: RaftCore) -> str:
     """Say who would vote for a replica and who would not, in its present election or else in one that it began now."""
     voters = _voters_by_objection(lab, candidate, core, is_pre=False)
     term = core.term if core.role is Role.CANDIDATE else core.term + 1
-    return f"Would vote for {candidate} in term {term}: {_listed(voters.get('', ['no one']))}{_refusals(voters)}."
+    rivals = [rival for rival in _candidates(lab, term).items() if rival[0] is not candidate]
+    undecided = [each for each in voters[""] if any(each in _willing(lab, *rival) for rival in rivals)]
+    certain = [each for each in voters[""] if each not in undecided]
+    if undecided:
+        names = f"{_listed(certain or ['no one for certain'])}. Undecided until the first request arrives: "
+        names += _listed(undecided)
+    else:
+        names = _listed(certain or ["no one"])
+    return f"Would vote for {candidate} in term {term}: {names}{_refusals(voters)}."
 
 
-def _refusals(voters: Mapping[str, Sequence[str]]) -> str:
+def _candidates(lab: Lab, term: int) -> dict[Machine, RaftCore]:
+    """Return the running candidates of a term."""
+    cores = ((machine, core_of(machine)) for machine in lab.group.machines)
+    return {machine: core for machine, core in cores if core and core.role is Role.CANDIDATE and core.term == term}
+
+
+def _willing(lab: Lab, candidate: Machine, core: RaftCore) -> list[Machine]:
+    """Return the other voters that have voted for a candidate, or would if its request arrived now."""
+    return _voters_by_objection(lab, candidate, core, is_pre=False)[""]
+
+
+def _refusals(voters: Mapping[str, Sequence[Machine]]) -> str:
     """Return one sentence for each objection."""
     text = ""
     for why, names in voters.items():
@@ -165,18 +200,19 @@ def _refusals(voters: Mapping[str, Sequence[str]]) -> str:
     return text
 
 
-def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore, *, is_pre: bool) -> dict[str, list[str]]:
+def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore, *, is_pre: bool) -> dict[str, list[Machine]]:
     """Group the other voters by why they would refuse the candidate now. The reason is empty if they would not.
 
     A PreVote needs no disk. What has been granted counts, whatever has happened since.
     """
-    voters, is_candidate = defaultdict(list), core.role is Role.CANDIDATE
+    voters: dict[str, list[Machine]] = defaultdict(list)
+    is_candidate = core.role is Role.CANDIDATE
     for machine in lab.group.machines:
         other, log = core_of(machine), core.log
         if machine is candidate or machine.member not in core.configuration.voters:
             continue
         fault = fault_between(lab, candidate, machine)
-        if (is_pre and machine.member in core._pre_votes) or (is_candidate and core._votes.get(machine.member)):
+        if (is_pre and machine.member in core._pre_votes) or (is_candidate and _has_granted(lab, machine, core)):
             why = ""
         elif other is None:
             why = "it is down"
@@ -191,5 +227,12 @@ def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore, *, is_pre
         else:
             request = PreVote(core.member, other.member, core.term, core.term + 1, log.last_index, log.last_term)
             why = objection(other, request, lab.name)
-        voters[why].append(str(machine))
+        voters[why].append(machine)
     return voters
+
+
+def _has_granted(lab: Lab, voter: Machine, candidate: RaftCore) -> bool:
+    """Return whether a voter's vote has reached a candidate, or is on its way."""
+    vote = VoteReply(voter.member, candidate.member, candidate.term, granted=True)
+    is_in_flight = any(flight.message == vote and not flight.is_lost for flight in lab.network.flights.values())
+    return is_in_flight or candidate._votes.get(voter.member, False)

@@ -6,6 +6,7 @@
 const PREFETCH_MS = 100; // of real time, requested at once while running
 const SESSION_MS_MAX = 300_000;
 const UNDOS_KEPT = 10; // over a reload
+const OPENED = "opened"; // the state of a history entry whose link has been followed
 
 const page = {
   guides: Object.create(null), // by scenario name, which may come from a link
@@ -18,6 +19,7 @@ const page = {
   animatedMs: 0, // the time that the ring shows, at most `state.now`
   selection: {}, // a replica, a link or a message
   isRunning: false,
+  isLeft: false, // for another page, which may then keep a newer session
   queue: Promise.resolve(),
   queued: 0,
   targetMs: null, // of a queued `goTo`
@@ -215,13 +217,14 @@ function render(state) {
 
 function setFragment(fragment) {
   // Browsers limit how often a page may change its address.
-  if (location.hash.slice(1) !== fragment) history.replaceState(null, "", fragment ? `#${fragment}` : location.pathname);
+  if (location.hash.slice(1) !== fragment) history.replaceState(OPENED, "", fragment ? `#${fragment}` : location.pathname);
 }
 
 // If the server is started again with another file, that file takes the place of the kept session.
 const storageKey = () => `madkv session ${JSON.stringify(page.file)}`;
 
 function keepSession() {
+  if (page.isLeft) return;
   try {
     sessionStorage.setItem(storageKey(), JSON.stringify([...page.undoStack.slice(-UNDOS_KEPT), undoStep()]));
     onbeforeunload = null;
@@ -282,9 +285,8 @@ async function followLink(address) {
 // Show the first session that there is and that can be replayed. Report the first one that cannot.
 async function openFirstSession() {
   page.undoStack = keptSessions();
-  const isReload = performance.getEntriesByType("navigation")[0]?.type === "reload";
   const sources = [
-    () => isReload && restoreSession(),
+    () => history.state === OPENED && restoreSession(),
     () => followLink(location.href),
     restoreSession,
     () => page.file && openMoment("the file", () => decodeFile(page.file)),
@@ -327,7 +329,8 @@ function bindControls() {
   for (const [id, command] of Object.entries(commands)) on(id, "click", command);
   bindShortcuts({ " ": commands.play, ArrowLeft: commands.back, ArrowRight: commands.step, n: commands.milestone, u: commands.undo });
   addEventListener("hashchange", ({ newURL }) => paused(followLink)(newURL));
-  // A page from the browser's back/forward cache would overwrite the session that a later page has kept.
+  // A page from the browser's back/forward cache may have an outdated session. It runs on until the reload takes effect.
+  addEventListener("pagehide", () => (page.isLeft = true));
   addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
   on("file", "change", paused(openFile));
   on("setup", "change", ({ value }) => paused(chooseSetup)(value));
