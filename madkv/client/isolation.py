@@ -3,6 +3,7 @@
 The pytest fixtures and `madkv.contrib.testing` are built on this.
 """
 
+import multiprocessing
 import os
 import subprocess
 import sys
@@ -49,6 +50,10 @@ def as_default(address: str) -> Iterator[None]:
     A session fixture can start inside a test's fixture and outlive it, so only the last user restores the environment.
     """
     _patches.enter_context(_environment({**_WITHOUT_TLS, ADDRESS_VARIABLE: address}))
+    # A fork server that is already running would give its children the environment with which it was started.
+    if multiprocessing.get_start_method(allow_none=True) == "forkserver":
+        multiprocessing.set_start_method("spawn", force=True)
+        _patches.callback(multiprocessing.set_start_method, "forkserver", force=True)
     is_new = address != current_address()
     _users.append(address)
     try:

@@ -38,6 +38,23 @@ def test_reset(madkv_store):
 def test_without_the_fixture():
     assert shop.store.get("orders/1") == b"paid"
 """
+POOLS = """
+import multiprocessing, shop
+from concurrent.futures import ProcessPoolExecutor
+
+def in_child(function):
+    with ProcessPoolExecutor(1) as pool:
+        return pool.submit(function).result()
+
+def test_that_starts_the_fork_server():
+    assert in_child(int) == 0
+
+def test_reset(madkv_store):
+    assert in_child(shop.reset) == 1 and madkv_store.get("resets") == b"1"
+
+def test_afterwards():
+    assert multiprocessing.get_start_method() == "forkserver"
+"""
 CASE = """
 import shop, unittest
 from madkv.contrib.testing import StoreTestCase
@@ -141,6 +158,11 @@ def run_in(project: Path, *command: str | Path, **files: str) -> str:
 @pytest.mark.gate
 def test_pytest_redirects_a_client_that_was_created_at_import(real: BlockingClient, tmp_path: Path) -> None:
     assert "2 passed" in run_in(tmp_path, *pytest_command(tmp_path, PYTEST))
+
+
+@pytest.mark.slow
+def test_pytest_redirects_the_children_of_multiprocessing(real: BlockingClient, tmp_path: Path) -> None:
+    assert "3 passed" in run_in(tmp_path, *pytest_command(tmp_path, POOLS))
 
 
 @pytest.mark.slow
