@@ -34,6 +34,11 @@ def test_an_option_with_two_values_is_refused(words: str, capsys: pytest.Capture
     assert "is given with two values: give one" in refusal(words, capsys)
 
 
+def test_the_advice_is_the_same_on_a_colour_terminal(monkeypatch, capsys) -> None:
+    monkeypatch.setenv("PYTHON_COLORS", "1")
+    assert refusal("put k v --sec 5", capsys).endswith("; write the option in full: --seconds")
+
+
 @pytest.mark.parametrize("words", ["delete --all --address a:1 --address a:1", "start --tls-name a --tls-name b"])
 def test_an_option_may_repeat_its_value_or_add_to_a_list(words: str) -> None:
     assert cli.main(words.split()) == 0

@@ -87,6 +87,13 @@ def test_a_tool_without_the_option_accepts_only_the_tls_mode_that_it_uses(settin
     assert f"unrecognized arguments: tls={false}; usage: " in capsys.readouterr().err
 
 
+def test_help_shows_options_in_the_recipes_style_also_on_a_colour_terminal(monkeypatch):
+    monkeypatch.setenv("PYTHON_COLORS", "1")
+    parser = Parser()
+    parser.add_argument("--runs")
+    assert "[runs=RUNS]" in parser.format_help()
+
+
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
