@@ -257,11 +257,11 @@ def installer(lock: int) -> list[str]:
 
 
 def can_be_updated() -> bool:
-    """Return whether .venv belongs to this checkout, matches MADKV_PYTHON if that is set, and still runs."""
+    """Return whether .venv belongs to this checkout, matches MADKV_PYTHON if that is set, and has a usable Python."""
     made_for = stamp()
     named = os.environ.get("MADKV_PYTHON")
     fits = made_for[:1] == [str(ROOT)] and (not named or made_for[1:2] == [named])
-    return fits and ask(PYTHON) is not None
+    return fits and (interpreter := ask(PYTHON)) is not None and interpreter.version >= OLDEST
 
 
 def installed() -> list[str]:

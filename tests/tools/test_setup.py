@@ -382,6 +382,15 @@ def test_an_installed_copy_of_the_sources_is_replaced(installer: Installer, tmp_
     assert installer.need("recipes") == ".[recipes,report]"
 
 
+def test_an_environment_with_too_old_a_python_is_made_anew(installer: Installer, tmp_path: Path, capsys) -> None:
+    installer.need("recipes")
+    make_interpreter(tmp_path / ".venv/bin", "python", "3 13 4")
+    os.utime(tmp_path / "setup.py", (1, 1))
+    capsys.readouterr()
+    installer.need("recipes")
+    assert "making .venv with Python 3.14" in capsys.readouterr().err
+
+
 def test_a_set_that_uv_has_removed_is_installed_again(installer: Installer, tmp_path: Path) -> None:
     package = ".venv/lib/python3.14/site-packages/hpack/__init__.py"
     installer.need("peers")
