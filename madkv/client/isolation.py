@@ -51,9 +51,8 @@ def as_default(address: str) -> Iterator[None]:
     """
     _patches.enter_context(_environment({**_WITHOUT_TLS, ADDRESS_VARIABLE: address}))
     # A fork server that is already running would give its children the environment with which it was started.
-    if multiprocessing.get_start_method(allow_none=True) == "forkserver":
-        multiprocessing.set_start_method("spawn", force=True)
-        _patches.callback(multiprocessing.set_start_method, "forkserver", force=True)
+    if _replace_start_method("forkserver", "spawn"):
+        _patches.callback(_replace_start_method, "spawn", "forkserver")
     is_new = address != current_address()
     _users.append(address)
     try:
@@ -90,6 +89,14 @@ def running_server() -> Iterator[str]:
         if os.getpid() == parent:  # a forked child must leave its parent's server running
             server.kill()
             server.wait()
+
+
+def _replace_start_method(old: str, new: str) -> bool:
+    """Change the default start method of `multiprocessing` if it is `old`. Return whether it was."""
+    is_old = multiprocessing.get_start_method(allow_none=True) == old
+    if is_old:
+        multiprocessing.set_start_method(new, force=True)
+    return is_old
 
 
 @contextmanager

@@ -54,6 +54,12 @@ def test_reset(madkv_store):
 
 def test_afterwards():
     assert multiprocessing.get_start_method() == "forkserver"
+
+def test_that_chooses_a_method(madkv_store):
+    multiprocessing.set_start_method("fork", force=True)
+
+def test_that_relies_on_it():
+    assert multiprocessing.get_start_method() == "fork"
 """
 CASE = """
 import shop, unittest
@@ -162,7 +168,7 @@ def test_pytest_redirects_a_client_that_was_created_at_import(real: BlockingClie
 
 @pytest.mark.slow
 def test_pytest_redirects_the_children_of_multiprocessing(real: BlockingClient, tmp_path: Path) -> None:
-    assert "3 passed" in run_in(tmp_path, *pytest_command(tmp_path, POOLS))
+    assert "5 passed" in run_in(tmp_path, *pytest_command(tmp_path, POOLS))
 
 
 @pytest.mark.slow

@@ -93,6 +93,16 @@ def test_a_split_vote_is_named_with_its_rule_and_its_remedy():
     assert "is split" not in student.blockers
 
 
+def test_a_candidate_can_win_if_its_disk_stalls_after_it_has_stored_its_vote():
+    student = Student(Session(2, 3, (), 0))
+    student.do("time out", 1)
+    student.run_until(lambda: student.replica(1)["role"] == "candidate" and [1, True] in student.replica(1)["votes"])
+    student.do("hang disk", 1)
+    assert student.view["reasons"][0] == f"{NO_LEADER}. There is no leader. S1, S2 or S3 can win it"
+    student.run_until(lambda: student.lab.group.leader)
+    assert student.replica(1)["role"] == "leader"
+
+
 def test_a_vote_in_flight_counts_although_its_voter_has_died():
     student = Student(Session(2, 3, (), 0))
     student.do("lose power", 3)

@@ -51,13 +51,10 @@ def _why_no_write_commits(lab: Lab, quorums: Quorums) -> Iterator[str]:
     """Explain a group in which no leader has a quorum: what is lacking, and whether an election will help."""
     electable = [contender.machine for contender in quorums.contenders if not contender.lacking]
     leader = next((each for each in quorums.leaders if each.machine is lab.group.leader), None)
-    winners = f"{_listed(electable, 'or')} can win it" if electable else ""
     if electable and leader is None:
-        is_running = any(_is_in_the_running(lab, machine, quorums.cores[machine]) for machine in electable)
-        when = "" if is_running else ", and it starts when an election timeout expires"
-        yield f"{NO_LEADER}. There is no leader. {winners}{when}"
-        yield from _about_split_vote(lab, quorums)
+        yield from _about_election(lab, quorums, electable)
     elif electable and leader is not None:
+        winners = f"{_listed(electable, 'or')} can win it"
         yield f"{NO_LEADER}. {winners}. The leader, {leader.machine}, {_shortfall(lab, leader)}"
     elif leader is not None:
         verdict = NO_QUORUM_YET if any(change.wait for change in lab.changes) else NO_QUORUM
@@ -71,20 +68,27 @@ def _why_no_write_commits(lab: Lab, quorums: Quorums) -> Iterator[str]:
         yield f"Cut links: {_cut_links(lab)}"
 
 
-def _is_in_the_running(lab: Lab, machine: Machine, core: RaftCore) -> bool:
-    """Return whether a replica has begun an election that it has not lost yet."""
-    if core.role is not Role.CANDIDATE:
-        return core.role is Role.PRE_CANDIDATE
-    return core.configuration.is_quorum([core.member, *(each.member for each in _willing(lab, machine, core))])
-
-
-def _about_split_vote(lab: Lab, quorums: Quorums) -> Iterator[str]:
-    """Explain an election that all of its several candidates have lost."""
-    term = max(core.term for core in quorums.cores.values())
+def _about_election(lab: Lab, quorums: Quorums, electable: Sequence[Machine]) -> Iterator[str]:
+    """Say who can be elected, and whether that needs a new election."""
+    cores = quorums.cores
+    running = [machine for machine, core in cores.items() if _can_win_its_term(lab, machine, core)]
+    running += [machine for machine in electable if cores[machine].role is Role.PRE_CANDIDATE]
+    winners = _listed([machine for machine in cores if machine in electable or machine in running], "or")
+    when = "" if running else ", and it starts when an election timeout expires"
+    yield f"{NO_LEADER}. There is no leader. {winners} can win it{when}"
+    term = max(core.term for core in cores.values())
     candidates = _candidates(lab, term)
-    if len(candidates) > 1 and not any(_is_in_the_running(lab, *each) for each in candidates.items()):
+    if len(candidates) > 1 and not any(candidate in running for candidate in candidates):
         why = "a replica votes only once in a term, so no candidate can get a majority"
         yield f"The vote of term {term} is split: {why}"
+
+
+def _can_win_its_term(lab: Lab, machine: Machine, core: RaftCore) -> bool:
+    """Return whether a replica is a candidate that a quorum has voted for, or would."""
+    if core.role is not Role.CANDIDATE:
+        return False
+    own = [core.member] if core._votes.get(core.member) or not machine.disk.hangs else []
+    return core.configuration.is_quorum([*own, *(voter.member for voter in _willing(lab, machine, core))])
 
 
 def _shortfall(lab: Lab, support: Support) -> str:
