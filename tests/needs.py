@@ -17,6 +17,7 @@ from tools.common.preload import compiler
 from tools.harness import network, released
 
 OPEN_FILES_MIN = 2000
+SFTP_SERVER = "/usr/lib/openssh/sftp-server"
 
 
 class Requirement(NamedTuple):
@@ -54,6 +55,7 @@ REQUIREMENTS = {
     "btrfs": _program("mkfs.btrfs", package="btrfs-progs"),
     "compiler": Requirement(compiler, "no C compiler (on Debian, install gcc and libc6-dev)"),
     "chromium": Requirement(find_chromium, "no chromium (on Debian, install chromium)"),
+    "firefox": _program("firefox-esr", "firefox", package="firefox-esr"),
     "FUSE": Requirement(
         lambda: all(map(os.path.exists, ("/usr/include/fuse3", "/dev/fuse", "/dev/net/tun"))),
         "no FUSE or tun devices, or no headers for FUSE (on Debian, install libfuse3-dev)",
@@ -70,6 +72,10 @@ REQUIREMENTS = {
     "ps": _program("ps", package="procps"),
     "redis-server": _program("redis-server", package="redis-server"),
     "redis-tools": _program("redis-cli", package="redis-tools"),
+    "sshfs": Requirement(
+        lambda: find_program("sshfs") and os.path.exists(SFTP_SERVER),
+        "no sshfs or SFTP server (on Debian, install sshfs and openssh-sftp-server)",
+    ),
     "systemd-analyze": _program("systemd-analyze", package="systemd"),
     "xz": Requirement(lambda: find_spec("_lzma"), "no lzma module in Python, which reads .xz files"),
     "history": Requirement(
