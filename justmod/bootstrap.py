@@ -104,11 +104,12 @@ def ask(path: str) -> Interpreter | None:
 def candidates() -> list[str]:
     names = [*(f"python3.{minor}" for minor in range(NEWEST[1], OLDEST[1] - 1, -1)), "python3"]
     pyenv = Path(os.environ.get("PYENV_ROOT") or os.path.expanduser("~/.pyenv"))  # works without a home too
+    data = Path(os.environ.get("XDG_DATA_HOME") or os.path.expanduser("~/.local/share"))
+    uv = Path(os.environ.get("UV_PYTHON_INSTALL_DIR") or data / "uv/python")
     found = [shutil.which(name, path=directory) for name in names for directory in os.get_exec_path()]
-    try:
-        found += sorted(map(str, pyenv.glob("versions/3.*/bin/python3")))
-    except OSError:
-        pass  # another user's directory; skip it
+    found += sorted(map(str, pyenv.glob("versions/3.*/bin/python3")))
+    # A plus marks uv's free-threaded and debug builds, for which some dependencies have no wheels.
+    found += sorted(str(path) for path in uv.glob("cpython-3.*/bin/python3") if "+" not in path.parts[-3])
     found.append(sys.executable)
     return list(dict.fromkeys(path for path in found if path))
 

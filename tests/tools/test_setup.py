@@ -202,6 +202,22 @@ def test_a_missing_python_is_reported(checkout: Path) -> None:
     done = subprocess.run(["/bin/sh", f"{checkout}/justw"], env=environment, capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr.startswith("madkv: no Python 3.14") and done.stderr.count("\n") == 1
+    assert "`uv python install 3.14`" in done.stderr and "apt install pipx" in done.stderr
+
+
+UV_DIRECTORIES = pytest.mark.parametrize(
+    ("variable", "below"),
+    [("HOME", ".local/share/uv/python"), ("XDG_DATA_HOME", "uv/python"), ("UV_PYTHON_INSTALL_DIR", ".")],
+)
+
+
+@UV_DIRECTORIES
+def test_a_python_of_uv_runs_the_installer(checkout: Path, variable: str, below: str) -> None:
+    programs = checkout / below / "cpython-3.14.8-linux-x86_64-gnu/bin"
+    programs.mkdir(parents=True)
+    (programs / "python3").symlink_to(sys.executable)
+    (checkout / ".venv/bin/python").write_text("#!/bin/sh\nexit 1\n")
+    assert call(checkout, f"{checkout}/justw", PATH=str(checkout / "empty"), **{variable: str(checkout)})[1]
 
 
 # --- Interpreters ----------------------------------------------------------------------------------------------------
@@ -252,6 +268,19 @@ def test_a_working_interpreter_of_the_projects_version_is_chosen(choose: Path) -
     make_interpreter(choose / "pyenv/versions/3.14.1/bin", "python3", "3 14 1")
     patched = make_interpreter(choose / "pyenv/versions/3.14.8/bin", "python3", "3 14 8")
     assert chosen() == patched
+
+
+@UV_DIRECTORIES
+def test_the_pythons_of_uv_are_candidates(
+    choose: Path, monkeypatch: pytest.MonkeyPatch, variable: str, below: str
+) -> None:
+    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    monkeypatch.delenv("UV_PYTHON_INSTALL_DIR", raising=False)
+    monkeypatch.setenv(variable, str(choose))
+    make_interpreter(choose / "bin", "python3", "3 15 1")
+    make_interpreter(choose / below / "cpython-3.14.9+freethreaded-linux-x86_64-gnu/bin", "python3", "3 14 9")
+    plain = make_interpreter(choose / below / "cpython-3.14.8-linux-x86_64-gnu/bin", "python3", "3 14 8")
+    assert chosen() == plain
 
 
 def test_an_optimised_interpreter_is_preferred(choose: Path) -> None:
