@@ -107,6 +107,8 @@ class State:
     log: tuple[LogEntry, ...]
     pairs: tuple[tuple[str, str | None], ...]
     waits: tuple[str, ...]
+    since: Event | None = None
+    """The event with which the state begins, if there is one. It orders the state among the events of the same time."""
 
 
 @attrs.frozen

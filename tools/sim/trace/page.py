@@ -3,6 +3,7 @@
 import html
 import json
 import re
+from bisect import bisect_left
 from collections.abc import Hashable
 from pathlib import Path
 from typing import Any
@@ -53,12 +54,17 @@ def _data(trace: Trace, title: str) -> dict[str, Any]:
     def arrow(each: Arrow) -> list[Any]:
         return [events[each.sent], lanes[each.to], [events[arrival] for arrival in each.arrivals]]
 
+    def first_event(each: State) -> int:
+        if each.since is None:
+            return bisect_left(trace.events, each.at_ns, key=lambda event: event.at_ns)
+        return events.get(each.since, len(events))  # The trace may have been truncated before it.
+
     def state(each: State) -> list[Any]:
         log = [entries[entry.index, entry.term, entry.text] for entry in each.log]
         indexes = [each.commit_index, each.stable_index, each.first_index, each.last_index]
         pairs = [[texts[key], -1 if value is None else texts[value]] for key, value in each.pairs]
         waits = [texts[text] for text in each.waits]
-        head = [each.at_ns // 1000, lanes[each.lane], roles[each.role], each.term, each.voted_for]
+        head = [first_event(each), lanes[each.lane], roles[each.role], each.term, each.voted_for]
         return [*head, *indexes, log, pairs, waits]
 
     def call(each: Call) -> list[Any]:

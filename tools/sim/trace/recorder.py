@@ -9,8 +9,20 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
+import attrs
+
 from madkv.raft.configuration import Member
-from madkv.raft.messages import AppendReply, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply, Vote, VoteReply
+from madkv.raft.messages import (
+    AppendReply,
+    Heartbeat,
+    HeartbeatReply,
+    Message,
+    PreVote,
+    PreVoteReply,
+    TimeoutNow,
+    Vote,
+    VoteReply,
+)
 from madkv.state.operations import Operation, Result
 from tools.linearizability.history import Operation as Recorded
 from tools.sim.group import Group
@@ -23,6 +35,7 @@ from tools.sim.trace.describe import (
     election_of,
     message_text,
     objection,
+    why_handing_over,
 )
 from tools.sim.trace.events import TRAFFIC, Arrow, Event, Kind, Lane, Trace
 from tools.sim.trace.executed import Executed
@@ -66,8 +79,8 @@ class Recorder:
         simulation.world.heard = self._noted
 
     @property
-    def _replicas(self) -> dict[str, Lane]:
-        return {lane.name: lane for group in self._groups for lane in group.lanes}
+    def _replicas(self) -> dict[str, ReplicaRecorder]:
+        return {replica.lane.name: replica for group in self._groups for replica in group.replicas}
 
     def client(self, number: int) -> Lane:
         """Return the lane of a client."""
@@ -78,9 +91,11 @@ class Recorder:
         subject, _, rest = text.partition(" ")
         if kind in IGNORED_NOTES or rest == f"to {subject}":  # A link from a replica to itself does not matter.
             return
-        lane = self._replicas.get(subject.rstrip(":"))
-        if kind in REPLICA_NOTES and lane is not None:
-            self.trace.add(lane, KINDS_OF_NOTES.get(kind, Kind.FAULT), REPLICA_NOTES[kind].format(rest))
+        replica = self._replicas.get(subject.rstrip(":"))
+        if kind in REPLICA_NOTES and replica is not None:
+            event = self.trace.add(replica.lane, KINDS_OF_NOTES.get(kind, Kind.FAULT), REPLICA_NOTES[kind].format(rest))
+            if replica.core is not None:
+                replica.cause = event
         else:
             self.trace.add(None, Kind.FAULT, GLOBAL_NOTES.get(kind, f"{kind}: {{}}").format(text).strip())
 
@@ -89,7 +104,8 @@ class Recorder:
         trace = self.trace
         answering = {(arrow.to, event.at_ns): arrow.sent.lane for arrow in trace.arrows for event in arrow.arrivals}
         add_calls(trace, self._simulation.history, self.client, answering)
-        trace.lanes = [*self._replicas.values(), *(self._clients[number] for number in sorted(self._clients))]
+        trace.lanes = [replica.lane for replica in self._replicas.values()]
+        trace.lanes += [self._clients[number] for number in sorted(self._clients)]
         return trace
 
 
@@ -101,7 +117,7 @@ class _GroupRecorder:
         self._client = client
         self._group = group
         self.lanes: list[Lane] = []
-        self._replicas: list[ReplicaRecorder] = []
+        self.replicas: list[ReplicaRecorder] = []
         self._follow_growth()
         self._objections: dict[tuple[type[Message], Member, Member, int], str] = {}
         """For each pair of members, why the latest vote request should be rejected."""
@@ -116,7 +132,9 @@ class _GroupRecorder:
         for machine in self._group.machines[len(self.lanes) :]:
             lane = Lane(str(machine), _group_of(str(machine)))
             self.lanes.append(lane)
-            self._replicas.append(ReplicaRecorder(self._trace, self._group.machines, machine, lane, self.name))
+            replica = ReplicaRecorder(self._trace, self._group.machines, machine, lane, self.name)
+            self.replicas.append(replica)
+            machine.start = partial(self._start, replica, machine.start)  # type: ignore[method-assign]
 
     def name(self, member: Member) -> str:
         """Return a member's lane name, marked if its disk has been replaced."""
@@ -161,7 +179,10 @@ class _GroupRecorder:
             text = message_text(message)
             if isinstance(message, AppendReply):
                 entries = range(message.match_index, message.match_index + 1)
-        core = self._replicas[sender].core if sender >= 0 else None
+        core = self.replicas[sender].core if sender >= 0 else None
+        if isinstance(message, TimeoutNow) and core is not None:
+            kind = Kind.ROLE
+            text = f"hands its leadership to {self.name(message.to)} with TimeoutNow{why_handing_over(core)}"
         if isinstance(message, HeartbeatReply) and core is not None and core.leader != message.to:
             kind, text = Kind.MESSAGE, f"rejects {self.name(message.to)} as leader: it is in term {message.term}"
         if message is not None and core is not None:
@@ -184,7 +205,7 @@ class _GroupRecorder:
 
     def _arrive(self, arrow: Arrow, message: Message | None, to: int, arrive: Callable[[], None]) -> None:
         """Record and deliver an arriving message. Nothing is recorded if the receiver is down."""
-        replica = self._replicas[to] if to >= 0 else None
+        replica = self.replicas[to] if to >= 0 else None
         core = replica.core if replica is not None else None
         if replica is not None and core is None:
             arrive()
@@ -192,6 +213,8 @@ class _GroupRecorder:
         event = self._trace.add(arrow.to, arrow.sent.kind if arrow.sent.kind in TRAFFIC else Kind.MESSAGE, "")
         event.source = arrow
         arrow.arrivals.append(event)
+        if replica is not None:
+            replica.cause = event
         if message is None or replica is None or core is None:
             arrive()
             return
@@ -218,17 +241,31 @@ class _GroupRecorder:
         try:
             check()
         finally:
-            for replica in self._replicas:
+            for replica in self.replicas:
                 if replica.machine.number in touched or replica.has_restarted:
                     self._record_changes(replica)
+                replica.cause = None
             self._sent.clear()
+
+    def _start(self, replica: ReplicaRecorder, start: Callable[[], None]) -> None:
+        """Start a replica. If it has stopped in this same step, first record that it was down."""
+        if replica.has_restarted:
+            self._record_changes(replica)
+        replica.cause = None
+        start()
 
     def _record_changes(self, replica: ReplicaRecorder) -> None:
         """Record how a replica changed, ordered before the messages that it sent in this step."""
-        first = len(self._trace.events)
-        replica.record_changes()
+        events, states = self._trace.events, self._trace.states
+        first, states_before = len(events), len(states)
         sent = next((event for event in self._sent.values() if event.lane is replica.lane), None)
-        if sent is not None and len(self._trace.events) > first:
+        if replica.has_restarted:  # Those messages left before it stopped.
+            sent = None
+        replica.record_changes()
+        change = events[first] if len(events) > first else None
+        if len(states) > states_before:
+            states[-1] = attrs.evolve(states[-1], since=replica.cause or change or sent)
+        if sent is not None and change is not None:
             self._trace.move_before(sent, first)
 
     def _applied(

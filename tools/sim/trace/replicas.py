@@ -19,7 +19,7 @@ from madkv.raft.messages import (
 )
 from tools.sim.group import Machine
 from tools.sim.trace.describe import entry_text, shown, span
-from tools.sim.trace.events import Kind, Lane, LogEntry, State, Trace
+from tools.sim.trace.events import Event, Kind, Lane, LogEntry, State, Trace
 from tools.sim.trace.rules import commit_violation, compaction_violation
 from tools.sim.trace.waits import Wait, waits_of
 
@@ -39,6 +39,8 @@ class ReplicaRecorder:
         self.machine = machine
         self.lane = lane
         self._name = name
+        self.cause: Event | None = None
+        """The latest fault or message that has reached the running replica in this step."""
         self._core: RaftCore | None = None
         """The core after the last step. A restart creates a new one."""
         self._message: Message | None = None

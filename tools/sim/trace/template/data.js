@@ -19,8 +19,10 @@ const calls = trace.calls.map(([lane, called, end, isAnswered, text]) => {
 const chain = new Set((trace.violation?.chain ?? []).map((number) => events[number])); // the events that caused the violation
 const groups = [...new Set(lanes.filter((lane) => lane.isReplica).map((lane) => lane.group))];
 const statesOf = lanes.map(() => []);
-for (const [at, lane, role, term, votedFor, committed, stable, first, last, log, pairs, waits] of trace.states) {
-  const state = { at, role: trace.roles[role], term, votedFor, committed, stable, first, last, log, pairs };
+for (const [event, lane, role, term, votedFor, committed, stable, first, last, log, pairs, waits] of trace.states) {
+  // A state begins with an event, not at a time: a replica can stop and start again within one instant.
+  const since = Math.max(event, statesOf[lane].at(-1)?.since ?? 0);
+  const state = { since, role: trace.roles[role], term, votedFor, committed, stable, first, last, log, pairs };
   statesOf[lane].push({ ...state, isUp: state.role !== "down", waits: waits.map((text) => trace.texts[text]) });
 }
 
@@ -140,17 +142,17 @@ class Layout {
   }
 }
 
-// A replica's state at a given time; undefined before its first recorded state.
-function stateAt(lane, at) {
+// A replica's state at an event; undefined before its first recorded state.
+function stateAt(lane, event) {
   const states = statesOf[lane.number];
-  return states[firstPlace(states.length, (place) => states[place].at > at) - 1];
+  return states[firstPlace(states.length, (place) => states[place].since > event.number) - 1];
 }
 
-// The values of all keys on a replica at a time.
-function pairsAt(lane, at) {
+// The values of all keys on a replica at an event.
+function pairsAt(lane, event) {
   const pairs = new Map();
   for (const state of statesOf[lane.number]) {
-    if (state.at > at) break;
+    if (state.since > event.number) break;
     for (const [key, value] of state.pairs) {
       if (value < 0) pairs.delete(trace.texts[key]);
       else pairs.set(trace.texts[key], trace.texts[value]);
@@ -159,11 +161,11 @@ function pairsAt(lane, at) {
   return pairs;
 }
 
-// The log of a replica at a time: numbers of entries by index.
-function logAt(lane, at) {
+// The log of a replica at an event: numbers of entries by index.
+function logAt(lane, event) {
   const log = [];
   for (const state of statesOf[lane.number]) {
-    if (state.at > at) break;
+    if (state.since > event.number) break;
     log.length = Math.min(log.length, state.last + 1);
     for (const entry of state.log) log[trace.entries[entry][0]] = entry;
   }

@@ -17,9 +17,9 @@ function showMoment(panel, event, group) {
   const name = event.lane ? `${event.lane.name} ` : "";
   const title = make("h2", "", `At ${seconds(event.at)} s`);
   const said = make("p", "", make("b", "", name), textOf(event));
-  const replicas = lanes.filter((lane) => lane.isReplica && lane.group === group && stateAt(lane, event.at));
-  const logs = replicas.length ? [logTable(replicas, event.at)] : [];
-  panel.replaceChildren(title, said, ...logs, ...whyNot(replicas, event.at), ...waitingCalls(event.at));
+  const replicas = lanes.filter((lane) => lane.isReplica && lane.group === group && stateAt(lane, event));
+  const logs = replicas.length ? [logTable(replicas, event)] : [];
+  panel.replaceChildren(title, said, ...logs, ...whyNot(replicas, event), ...waitingCalls(event.at));
 }
 
 // The run's violation and the events that caused it. Clicking an event calls `choose`.
@@ -36,9 +36,9 @@ function violationPanel(choose) {
 
 const listOf = (title, lines) => (lines.length ? [make("h2", "", title), make("ul", "", ...lines)] : []);
 
-// What the replicas are blocked on at this time, and by which rules.
-function whyNot(replicas, at) {
-  const waits = replicas.flatMap((lane) => stateAt(lane, at).waits.map((text) => [lane, text]));
+// What the replicas are blocked on at an event, and by which rules.
+function whyNot(replicas, event) {
+  const waits = replicas.flatMap((lane) => stateAt(lane, event).waits.map((text) => [lane, text]));
   return listOf(
     "Why nothing happens",
     waits.map(([lane, text]) => make("li", "", make("b", "", `${lane.name} `), text)),
@@ -46,18 +46,18 @@ function whyNot(replicas, at) {
 }
 
 // The tails of a group's logs side by side, with each replica's state machine below.
-function logTable(replicas, at) {
-  const last = Math.max(0, ...replicas.map((lane) => stateAt(lane, at).last));
+function logTable(replicas, event) {
+  const last = Math.max(0, ...replicas.map((lane) => stateAt(lane, event).last));
   const first = Math.max(1, last - ENTRIES_SHOWN + 1);
   const indexes = Array.from({ length: last - first + 1 }, (_, place) => first + place);
-  const logs = replicas.map((lane) => logAt(lane, at));
+  const logs = replicas.map((lane) => logAt(lane, event));
   const full = make("caption", "small", "Filled: committed, as far as the replica knows. Dotted: not on its disk yet.");
-  const head = make("tr", "", make("th", "", "entry"), ...replicas.map((lane) => replicaCell(lane, stateAt(lane, at))));
+  const head = make("tr", "", make("th", "", "entry"), ...replicas.map((lane) => replicaCell(lane, stateAt(lane, event))));
   const rows = indexes.map((index) => {
-    const cells = replicas.map((lane, place) => logCell(stateAt(lane, at), index, logs[place][index], full));
+    const cells = replicas.map((lane, place) => logCell(stateAt(lane, event), index, logs[place][index], full));
     return make("tr", "", make("th", "", String(index)), ...cells);
   });
-  const values = make("tr", "", make("th", "", "keys"), ...replicas.map((lane) => pairsCell(lane, at)));
+  const values = make("tr", "", make("th", "", "keys"), ...replicas.map((lane) => pairsCell(lane, event)));
   return make("table", "", full, make("thead", "", head), make("tbody", "", ...rows), make("tfoot", "", values));
 }
 
@@ -82,9 +82,9 @@ function logCell(state, index, entry, full) {
 }
 
 // The values that clients would read here.
-function pairsCell(lane, at) {
-  if (!stateAt(lane, at).isUp) return make("td", "pairs");
-  const pairs = [...pairsAt(lane, at)].sort().map(([key, value]) => make("div", "", `${key} = ${value}`));
+function pairsCell(lane, event) {
+  if (!stateAt(lane, event).isUp) return make("td", "pairs");
+  const pairs = [...pairsAt(lane, event)].sort().map(([key, value]) => make("div", "", `${key} = ${value}`));
   const rest = pairs.length > PAIRS_SHOWN ? [make("div", "", `and ${pairs.length - PAIRS_SHOWN} more`)] : [];
   return make("td", "pairs", ...(pairs.length ? pairs.slice(0, PAIRS_SHOWN) : ["none"]), ...rest);
 }

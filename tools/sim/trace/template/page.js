@@ -26,7 +26,7 @@ const page = {
 function layOut() {
   readColours();
   page.layout = new Layout(detail.value, group.value);
-  for (const states of statesOf) for (const state of states) state.place = page.layout.placeOfTime(state.at);
+  for (const states of statesOf) for (const state of states) state.place = page.layout.places[state.since];
   for (const call of calls) {
     call.from = page.layout.placeOfTime(call.called);
     call.to = page.layout.placeOfTime(call.end);
@@ -136,7 +136,7 @@ function choose(event) {
   markCursor(row);
   showMoment(element("moment"), page.cursor, page.group);
   clearTimeout(page.timer);
-  page.timer = setTimeout(() => history.replaceState(null, "", `#t=${seconds(page.cursor.at, 6)}`), LINK_DELAY_MS);
+  page.timer = setTimeout(() => history.replaceState(null, "", linkTo(page.cursor)), LINK_DELAY_MS);
 }
 
 // Go to the next event in a direction for which `fits` holds.
@@ -146,9 +146,19 @@ function step(direction, fits = () => true) {
   if (page.layout.rows[row]) choose(page.layout.rows[row]);
 }
 
+// A link has a time, and `n` counts the events of that time from 1. Without `n`, it leads to the next row from then on.
+const linkTo = (event) => `#t=${seconds(event.at, 6)}&n=${event.number - eventAt(event.at) + 1}`;
+
 function followLink(url) {
-  const time = /^#t=([0-9.]+)$/.exec(new URL(url).hash);
-  if (time) choose(events[Math.min(eventAt(Math.round(time[1] * 1e6)), events.length - 1)]);
+  const [, time, n] = /^#t=([0-9.]+)(?:&n=([1-9]\d*))?$/.exec(new URL(url).hash) ?? [];
+  if (!time) return;
+  const event = events[Math.min(eventAt(Math.round(time * 1e6)) + Number(n ?? 1) - 1, events.length - 1)];
+  if (n && !page.layout.hasRow(event)) {
+    if (TRAFFIC.has(event.kind)) detail.value = "all";
+    group.value = "";
+    layOut();
+  }
+  choose(event);
 }
 
 // --- Search ----------------------------------------------------------------------------------------------------------
