@@ -31,6 +31,7 @@ FINAL_STATES = {
     "lost-entry": lambda replicas: replicas[0]["log"][1][:2] == [2, 2],
     "stale-leader": lambda replicas: (replicas[0]["role"], replicas[0]["pairs"]) == ("follower", [["x", "1"]]),
     "figure-8": lambda replicas: [each["log"][1][1] for each in replicas] == [1, 1, 2, 2, 2],
+    "figure-8-e": lambda replicas: [each["log"][1][1] for each in replicas] == [1, 1, 1, 1, 1],
     "snapshot": lambda replicas: replicas[2]["first"] > 2 and replicas[2]["pairs"] == [["x", "7"]],
     "membership": lambda replicas: [each["pairs"] for each in replicas if each["role"] == "leader"] == [[["x", "1"]]],
 }

@@ -11,7 +11,7 @@ from madkv.raft.messages import PreVote, Vote, VoteReply
 from tools.lab.lab import ClientRequest, Lab, core_of
 from tools.lab.quorums import Obstacle, Quorums, Support, fault_between
 from tools.sim.group import Machine
-from tools.sim.trace.describe import count, objection
+from tools.sim.trace.describe import count, objection, why_handing_over
 from tools.sim.trace.waits import waits_of
 
 NO_QUORUM = "No quorum can be reached, so no new write can commit"
@@ -130,7 +130,8 @@ def _about_leader(lab: Lab, quorums: Quorums, support: Support) -> Iterator[str]
     if not core.is_voter:
         yield f"{machine} is removing itself: it does not count its own copies, and steps down once that is committed"
     if core.leading is not None and core.leading.successor is not None:
-        yield f"{machine} accepts no write while it hands its leadership to {lab.name(core.leading.successor)}"
+        successor = lab.name(core.leading.successor)
+        yield f"{machine} accepts no write while it hands its leadership to {successor}{why_handing_over(core)}"
 
 
 def _is_removed(lab: Lab, quorums: Quorums, machine: Machine) -> bool:

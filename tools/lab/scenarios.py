@@ -271,7 +271,30 @@ FIGURE_8 = Scenario(
         "Press [Next milestone] ×2 and watch entry 2.",
     ),
     "An entry stored on a majority was overwritten, as in step (d). That is why a leader commits only entries of its "
-    "own term by counting replicas (section 5.4.2). For step (e), start over and let S1 commit entry 3 first.",
+    "own term by counting replicas (section 5.4.2). For step (e), choose “Figure 8, step (e)” in the menu.",
+)
+
+
+def _has_entry_2_survived(lab: Lab) -> bool:
+    """Return whether S1 committed the no-op of term 3, and S5 gave up its own entry 2."""
+    states = lab.trace.states
+    is_committed = any(state.role == LEADER and state.term == 3 and state.commit_index >= 3 for state in states)
+    return is_committed and _has_happened(lab, "S5", Kind.LOG, 2)
+
+
+FIGURE_8_E = attrs.evolve(
+    FIGURE_8,
+    name="figure-8-e",
+    title="Figure 8, step (e)",
+    goal=_has_entry_2_survived,
+    instructions=(
+        "Press [Next milestone]. S1 commits entry 3, from its own term, and with it entry 2.",
+        "Select [S1] and press [Cut power]. Select [S5] and press [Restart].",
+        "Press [Next milestone] ×2. S3 and S4 refuse S5, because their last entry has a higher term.",
+        "Press [Next milestone] and watch entry 2 of S5.",
+    ),
+    lesson="Entry 2 of term 1 survived, as in step (e). Once a majority stored entry 3, from the leader's own term, S5 "
+    "could no longer win an election. So committing entry 3 made the entries before it safe too (section 5.4.2).",
 )
 
 
@@ -351,4 +374,6 @@ MEMBERSHIP = Scenario(
     "quorum of the old configuration overlaps every quorum of the new one (Ongaro's dissertation, section 4.1).",
 )
 
-SCENARIOS = {each.name: each for each in (SPLIT_VOTE, LOST_ENTRY, STALE_LEADER, FIGURE_8, SNAPSHOT, MEMBERSHIP)}
+SCENARIOS = {
+    each.name: each for each in (SPLIT_VOTE, LOST_ENTRY, STALE_LEADER, FIGURE_8, FIGURE_8_E, SNAPSHOT, MEMBERSHIP)
+}

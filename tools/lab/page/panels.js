@@ -85,8 +85,8 @@ function selectedLinks(state, { replica, link }) {
   return others.map((other) => [Math.min(replica, other), Math.max(replica, other)]);
 }
 
-// Describe the selected replica, link or message, and enable the actions that apply to it.
-function renderSelection(state, selection) {
+// Return what kind of thing is selected, a sentence about it, and which `data-if` conditions of the actions it meets.
+function describeSelection(state, selection) {
   const message = state.messages.find((each) => each.number === selection.message);
   const replica = state.replicas[selection.replica - 1];
   const linkStates = () => selectedLinks(state, selection).map((link) => (isLinkDown(state, link) ? "partitioned" : "connected"));
@@ -102,6 +102,12 @@ function renderSelection(state, selection) {
     [kind, conditions] = ["message", message.isLost ? [] : ["flying"]];
     about = `${message.from ? `S${message.from}` : "Client"} to ${message.to ? `S${message.to}` : "client"}: ${message.text}`;
   }
+  return { kind, about, conditions };
+}
+
+// Describe the selected replica, link or message, and enable the actions that apply to it.
+function renderSelection(state, selection) {
+  const { kind, about, conditions } = describeSelection(state, selection);
   element("about").textContent = about;
   for (const button of element("actions").children) {
     button.hidden = button.dataset.on !== kind;
