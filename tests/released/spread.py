@@ -49,6 +49,7 @@ ARCHIVES = {
         released.ELEVENTH,
         released.TWELFTH,
         released.THIRTEENTH,
+        released.FOURTEENTH,
     )
 }
 ADDRESSES = [f"127.0.0.1:{port}" for port in range(3777, 3781)]

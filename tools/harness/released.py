@@ -39,7 +39,24 @@ TWELFTH = "ef5dceae"
 """Version 0.10.0, which reports cuts between machines. It also supports levels up to 8."""
 THIRTEENTH = "32571830"
 """Version 0.11.0, whose machines are ready only once they have caught up. It also supports levels up to 8."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH, THIRTEENTH)
+FOURTEENTH = "cd5f96b1"
+"""Version 0.12.0, which added fair locks and needs Python 3.14. It also supports levels up to 8."""
+COMMITS = (
+    RELEASED,
+    SECOND,
+    THIRD,
+    FOURTH,
+    FIFTH,
+    SIXTH,
+    SEVENTH,
+    EIGHTH,
+    NINTH,
+    TENTH,
+    ELEVENTH,
+    TWELFTH,
+    THIRTEENTH,
+    FOURTEENTH,
+)
 NEWEST = COMMITS[-1]
 SHARED = ROOT / ".released"
 
