@@ -57,3 +57,18 @@ def test_an_abbreviated_option_is_refused_with_its_full_name(
     words: str, in_full: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert refusal(words, capsys).endswith(f"; write the option in full: {in_full}")
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["put k -hQ3", "get -hQ3", "put k -h", "delete a -h b", "watch -hx", "lock x df -h", "lock x du -hs", "backup -ho"],
+)
+def test_an_argument_is_not_taken_for_a_request_for_help(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert "write -- before an argument that starts with a dash" in refusal(words, capsys)
+
+
+@pytest.mark.parametrize("words", ["-h", "put -h", "put k --help", "cluster up -h", "start --secure -h"])
+def test_help_can_be_asked_for(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        cli.main(words.split())
+    assert capsys.readouterr().out.startswith("usage:")
