@@ -87,6 +87,24 @@ def test_an_error_names_its_line(data: bytes, message: str) -> None:
     assert str(error.value).startswith(message)
 
 
+ETCD_PAIR = b'{"key":"L2E=","create_revision":2,"mod_revision":2,"version":1,"value":"MQ=="}'
+
+
+@pytest.mark.parametrize(
+    ("data", "name"),
+    [
+        (b'{"header":{"cluster_id":1,"revision":2},"kvs":[%b],"count":1}' % ETCD_PAIR, "etcd"),
+        (b'{\n  "header": {\n    "cluster_id": "1"\n  }\n}', "etcd"),
+        (ETCD_PAIR, "etcd"),
+        (b'[\n\t{\n\t\t"key": "a",\n\t\t"flags": 0,\n\t\t"value": "MQ=="\n\t}\n]', "Consul"),
+        (b'[{"LockIndex":0,"Key":"a","Flags":0,"Value":"MQ==","CreateIndex":9,"ModifyIndex":9}]', "Consul"),
+    ],
+)
+def test_a_dump_of_another_store_is_named_with_its_conversion(data: bytes, name: str) -> None:
+    with pytest.raises(InvalidLine, match=f"of {name}, whose .* in base64. Convert .* `jq -c "):
+        parsed(data)
+
+
 def test_a_compressed_file_and_a_backup_are_recognised() -> None:
     with pytest.raises(InvalidLine, match="is compressed: decompress it first"):
         parsed(gzip.compress(GOOD))
