@@ -5,9 +5,12 @@ Each connection has one authoriser. A server's adds the checks on keys, and a ma
 
 from typing import Protocol
 
+import attrs
+
 from madkv.errors import Denied, Rejected
 from madkv.model.rights import Rights, Table
 from madkv.model.roles import holder
+from madkv.rpc.client_port import ClientPort
 from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.needs import Need, check_need
 from madkv.rpc.protocol import BoxProtocol
@@ -16,6 +19,7 @@ from madkv.rpc.protocol import BoxProtocol
 class GuardedService(Protocol):
     """The part of a node's service that an authoriser uses."""
 
+    port: ClientPort
     refusals: DeduplicatedLog
 
     def table(self) -> Table:
@@ -35,7 +39,10 @@ class CommandAuthoriser:
         """Return what the client may do, according to the table that this node has applied."""
         table = self._service.table()
         if table is not self._table:
-            self._table, self._rights = table, table.rights_of(self._connection.identity)
+            self._table = table
+            if self._service.port.has_late_tls:  # The closed table may still be on its way from the managers.
+                table = attrs.evolve(table, is_closed=True)
+            self._rights = table.rights_of(self._connection.identity)
         return self._rights
 
     def client_name(self) -> str:

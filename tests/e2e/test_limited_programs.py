@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 
 RIGHTS = {
     "web": ("--write", "web/", "--write", "django/web/", "--write", "limits/web/", "--read", "config/"),
-    "nightly": ("--read", ""),
+    "nightly": ("--read-all",),
 }
 
 

@@ -45,7 +45,7 @@ def test_each_way_to_issue_has_the_same_lifetime_and_prints_the_expiry(
 ) -> None:
     issue = "certificates", "--ca", root / "tls", "--dir"
     for name in "abc":
-        succeed("allow", name, "--read=", "--dir", root)
+        succeed("allow", name, "--read-all", "--dir", root)
     assert days_in(succeed(*invitation(root, "a"), "--dir", tmp_path / "a")) == [3650]
     assert days_in(succeed(*issue, tmp_path / "b", "--program", "b")) == [3650]
     assert days_in(succeed(*issue, tmp_path / "c", "--program", "c", "--days", "90")) == [90]
@@ -63,9 +63,9 @@ def test_status_and_the_log_warn_of_a_connected_programs_expiry(
 ) -> None:
     authority, programs = Authority(root / "tls"), {}
     for name, days in ("soon", 29), ("later", 31):
-        directory = enrol(root, tmp_path / name, name, "--write=")
+        directory = enrol(root, tmp_path / name, name, "--write-all")
         authority.issue(directory, name, f"madkv://client/{name}", days=days, is_node=False, age_days=3000)
-        succeed("allow", name, "--write", "", "--cert", directory / f"{name}.pem", "--dir", root)
+        succeed("allow", name, "--write-all", "--cert", directory / f"{name}.pem", "--dir", root)
         programs[name] = BlockingClient(store.address, tls=files(directory, name))
     with programs["soon"] as soon, programs["later"] as later:
         assert soon.get("a") is later.get("a") is None
@@ -87,7 +87,7 @@ class Program:
 
     def __init__(self, root: Path, directory: Path) -> None:
         self._root, self._directory, self._name = root, directory, f"p{os.urandom(4).hex()}"
-        self.tls: TLSFiles = files(enrol(root, directory, self._name, "--write="), "client")
+        self.tls: TLSFiles = files(enrol(root, directory, self._name, "--write-all"), "client")
 
     def replace_and_revoke(self) -> None:
         old = identity_in(Path(self.tls.certificate)).key

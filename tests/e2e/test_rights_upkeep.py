@@ -89,7 +89,7 @@ def test_a_deleted_row_revives_no_key_and_no_invitation(store: StoreProcess, roo
     for name in ("preview", "kept"):
         other = invitation(root, name, "--write=web/")
         succeed("revoke", name, "--dir", root)
-    bystander = invitation(root, "bystander", "--read=")
+    bystander = invitation(root, "bystander", "--read-all")
     succeed("access", "--prune", "preview", "--dir", root)
     assert table_of(root).revoked == ["kept"]
     succeed("access", "--prune", "--dir", root)
@@ -124,7 +124,7 @@ def test_a_programs_certificate_comes_without_operator_keys(store: StoreProcess,
 
 
 def test_other_tls_clients_work_after_a_new_ca(store: StoreProcess, root: Path, tmp_path: Path) -> None:
-    refreshed, early = enrol(root, tmp_path / "refreshed", "amp", "--write="), invitation(root, "amp")
+    refreshed, early = enrol(root, tmp_path / "refreshed", "amp", "--write-all"), invitation(root, "amp")
     succeed("new-ca", "--dir", root)
     enrol(root, tmp_path / "invited", "amp")
     succeed(*early, "--dir", tmp_path / "early")
@@ -144,7 +144,7 @@ def test_certificates_from_a_stopped_store_work_once_it_serves(tmp_path: Path) -
     issue = "certificates", "--ca", root / "tls", "--program"
     with StoreProcess(root, "--secure"):
         for name in ("gone", "limited", "since"):
-            succeed("allow", name, "--read", "", "--dir", root)
+            succeed("allow", name, "--read-all", "--dir", root)
             succeed("revoke", name, "--dir", root)
         for name in ("new", "limited", "since"):
             succeed("allow", name, "--write", "job/", "--dir", root)
@@ -197,7 +197,7 @@ def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations
     with StoreProcess(root, "--secure"), StoreProcess(tmp_path / "third", *invitation(root)[2:]):
         with StoreProcess(other, *invitation(root)[2:]) as second, StoreProcess(fourth, *invitation(root)[2:]) as last:
             await_machines(root, 4)
-            unused = invitation(other, "web", "--read=")
+            unused = invitation(other, "web", "--read-all")
             succeed("revoke", "web", "--dir", root)
             second.stop()
             assert "Start or remove it" in madkv_refusal(1, "access", "--prune", "--dir", root)
@@ -208,5 +208,5 @@ def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations
             assert "web" in table_of(root).revoked
         with StoreProcess(other):
             succeed("access", "--prune", "--dir", root)
-            invitation(root, "web", "--read=")
+            invitation(root, "web", "--read-all")
             assert "is void" in madkv_refusal(1, *unused, "--dir", tmp_path / "web")

@@ -55,7 +55,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         with BlockingClient(managers=cluster.address) as client:
             for key, value in PAIRS.items():
                 client.put(key, value)
-        # As in a store that got TLS later, `client` may use all keys without a row.
+        # As in an open store of an older version, `client` may use all keys without a row.
         rights.change(AdminClient(cluster.address), lambda table: attrs.evolve(table, is_closed=False))
         cluster.wait_until_caught_up(*cluster.shape.nodes())
         yield cluster
@@ -93,7 +93,7 @@ def test_a_backup_is_restored_into_another_tls_cluster(cluster: Cluster, file: P
     done = madkv(cluster, "restore", str(file))
     assert done.returncode == 2 and "the cluster is not empty" in done.stderr
     with Cluster.local(tmp_path / "other", 1, None, tls=True) as other:
-        assert madkv(other, "allow", "client", "--write", "").returncode == 0
+        assert madkv(other, "allow", "client", "--write-all").returncode == 0
         done = madkv(other, "restore", str(file), certified_as="client")
         assert (done.returncode, done.stdout.startswith("restored 200 pairs, ")) == (0, True), done
         with BlockingClient(managers=other.address) as client:

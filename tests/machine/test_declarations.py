@@ -80,7 +80,7 @@ def test_a_proof_holds_only_for_its_secret_its_role_and_all_three_keys() -> None
 def test_a_declaration_has_several_prefixes_or_an_empty_one(tmp_path: Path) -> None:
     (tmp_path / "a").write_text(SECRET)
     (tmp_path / "b").write_bytes(bytes(range(128, 200)))
-    options = [f"web,write=w/,read=a=b,write=v/, secret-file={tmp_path}/a", f"backup,read=,secret-file={tmp_path}/b"]
+    options = [f"web,write=w/,read=a=b,write=v/, secret-file={tmp_path}/a", f"backup,read-all,secret-file={tmp_path}/b"]
     assert [(each.name, each.rights) for each in read_declarations(options, None)] == [
         ("web", Row((b"a=b",), (b"v/", b"w/"))),
         ("backup", Row((b"",), ())),
@@ -91,17 +91,19 @@ def test_a_declaration_has_several_prefixes_or_an_empty_one(tmp_path: Path) -> N
     ("options", "why"),
     [
         ("web,secret-file=a", "--program web: it needs read=PREFIX or write=PREFIX"),
+        ("web,write=,secret-file=a", "the prefix after write= is empty; for all keys, write write-all"),
+        ("web,write=web/,read=,secret-file=a", "the prefix after read= is empty; for all keys, write read-all"),
         ("web,write=web/", "it needs one secret-file"),
         ("web,write=web/,secret-file=a,secret-file=b", "it needs one secret-file"),
         ("web,write=a,b,secret-file=a", "'b' is not understood.*no comma in a prefix"),
-        (f"web,write=,secret={SECRET}", "^[^0]*'secret=' is not understood[^0]*$"),
+        (f"web,write-all,secret={SECRET}", "^[^0]*'secret=' is not understood[^0]*$"),
         ("write=web/,secret-file=a", "is not a name"),
-        ("web,write=,secret-file=missing", "cannot read the secret.*missing"),
-        ("web,write=,secret-file=short", "short must contain 32 to 4096 random characters"),
-        ("web,write=,secret-file=/dev/zero", "larger than"),
-        ("web,write=,secret-file=a web,read=,secret-file=short", "declared twice"),
-        ("web,write=,secret-file=a api,read=,secret-file=copy", "the same secret as program web"),
-        ("web,write=,secret-file=store_copy", "the same secret as the store"),
+        ("web,write-all,secret-file=missing", "cannot read the secret.*missing"),
+        ("web,write-all,secret-file=short", "short must contain 32 to 4096 random characters"),
+        ("web,write-all,secret-file=/dev/zero", "larger than"),
+        ("web,write-all,secret-file=a web,read-all,secret-file=short", "declared twice"),
+        ("web,write-all,secret-file=a api,read-all,secret-file=copy", "the same secret as program web"),
+        ("web,write-all,secret-file=store_copy", "the same secret as the store"),
     ],
 )
 def test_a_wrong_declaration_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, why: str):
@@ -144,7 +146,7 @@ def test_a_declaration_that_adds_rights_applies_once_all_machines_agree(other: R
 
 def test_machines_agree_only_if_all_respond_and_declare_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "a").write_text(SECRET)
-    options = (f"web,write={prefix},secret-file={tmp_path}/a" for prefix in ("web/", "shop/", ""))
+    options = (f"web,{given},secret-file={tmp_path}/a" for given in ("write=web/", "write=shop/", "write-all"))
     programs = [read_declarations([each], None)[0] for each in options]
     table = declared("web", WEB, programs[0].secret.key_hash, CLOSED)
     in_force, line, other = (difference(each, table) for each in programs)

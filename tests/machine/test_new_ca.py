@@ -54,7 +54,8 @@ class Store(NumberedMachines):
         return words[words.index("--join") :]
 
     def enrol(self, at: int, name: str) -> TLSFiles:
-        assert madkv("certificates", *self.invitation(at, name, "--write="), "--dir", self.root / name).returncode == 0
+        invitation = self.invitation(at, name, "--write-all")
+        assert madkv("certificates", *invitation, "--dir", self.root / name).returncode == 0
         return files(self.root / name, "client")
 
     def start_three(self, *words: str) -> None:
@@ -124,7 +125,7 @@ def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None
     web, first = store.enrol(0, "web"), store.addresses[0]
     assert not [output for output in map(store.output, range(3)) if "refused a connection" in output]
     assert all((store.tls_of(number) / SPARE_FILE).stat().st_size == SPARE_BYTES for number in range(3))
-    pending = store.invitation(1, "late", "--write=")
+    pending = store.invitation(1, "late", "--write-all")
     with load(store.client(web, 0, 1, 2)):
         said = store.run(0, "remove", first)
         assert f"{first} is removed" in said and "this command no longer counts" in said

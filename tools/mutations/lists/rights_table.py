@@ -70,7 +70,7 @@ MUTATIONS: ByTitle = {
         (
             "a new store begins open",
             "manager/rights_keeper.py",
-            [("version=1, is_closed=True", "version=1, is_closed=False")],
+            [("return self._has_tls and not self.state.rights.is_closed", "return False")],
         ),
     ],
 }
