@@ -235,23 +235,6 @@ def test_a_leader_that_has_removed_itself_says_why_it_hands_over(page):
     assert re.search(r"S1 hands its leadership to S\d.*: it is no longer a voter", page.text("#events"))
 
 
-def test_a_leader_with_a_stalled_disk_says_why_it_hands_over(page):
-    page.click_on("S1", "Stall disk", "Client writes")
-    page.go_to(1500)
-    page.click(named("Next milestone"))
-    why = r"S1 .*hands its leadership to S\d.*: its disk is stalled"
-    assert re.search(why, "\n".join(readable_reasons(page))) and re.search(why, page.text("#events li"))
-    page.keep_pictures("handover")
-    page.go_to(4000)
-    assert page.text("#replicas small").startswith("follower") and re.search(why, page.text("#events"))
-
-
-def test_a_leader_that_has_removed_itself_says_why_it_hands_over(page):
-    page.click_on("S1", "Remove voter")
-    page.go_to(1500)
-    assert re.search(r"S1 hands its leadership to S\d.*: it is no longer a voter", page.text("#events"))
-
-
 def test_next_milestone_stops_where_a_membership_change_lapses_and_the_page_says_why(page):
     page.click_on("S2", "Cut power", "S3", "Cut power", "S5", "Remove voter", "Next milestone")
     (line,) = readable_reasons(page)
@@ -298,79 +281,6 @@ def test_going_back_keeps_the_steps_that_were_followed(page):
     assert "Go back to step 2" in page.text("#guide")
     page.click_on("Go back to step 2", *clicks_of_guide(page, first_step=2))
     assert page.text("#lesson") == SCENARIOS["figure-8"].lesson
-
-
-def test_the_advice_for_step_e_of_figure_8_leads_to_a_guide(page):
-    page.choose("figure-8")
-    page.click_on(*clicks_of_guide(page))
-    advice = page.text("#lesson").partition("For step (e)")[2]
-    menu = page.value("[...element('scenarios').children].map((option) => [option.value, option.text])")
-    (name,) = [name for name, title in menu if f"“{title}”" in advice]
-    page.choose(name)
-    page.click(named("Next milestone"))
-    assert "S1 commits entries 1 to 3" in page.text("#events li") and "Go back" not in page.text("#guide")
-
-
-@pytest.mark.parametrize("source", ["link", "file"])
-def test_start_over_returns_to_the_start_of_a_scenario_that_was_opened_at_its_end(page, source, tmp_path):
-    page.choose("lost-entry")
-    start = page.moment
-    page.click_on(*clicks_of_guide(page))
-    end = page.moment
-    if source == "link":
-        page.click(named("Link"))
-        page.load_afresh(page.value("location.href"))
-    else:
-        page.open_file(save(page, tmp_path))
-    page.click(named("Start over"))
-    assert (page.moment, page.text("#lesson")) == (start, "")
-    page.click(named("Undo"))
-    assert page.moment == end
-
-
-def test_start_over_rewinds_a_linked_session_without_a_scenario(page):
-    page.click_on("S1", "Client writes", "Next milestone", "Link")
-    page.load_afresh(page.value("location.href"))
-    session = page.value("page.session")
-    page.click(named("Start over"))
-    assert (page.now, page.value("page.session")) == (0, session)
-
-
-# --- Actions that fail ----------------------------------------------------------------------------------------------
-
-
-def test_an_undo_that_failed_takes_back_one_action_when_it_is_repeated(page):
-    page.click_on("S1", *["Client writes"] * 4)
-    page.call("Network.enable")
-    page.call("Network.setBlockedURLs", urls=["*/view"])
-    page.click_on("Undo", "Undo")
-    notice = page.text("#notice")
-    page.call("Network.setBlockedURLs", urls=[])
-    page.call("Network.disable")
-    assert notice.startswith("No response") and page.requests == 4
-    page.click(named("Undo"))
-    assert page.requests == 3
-    page.reload()
-    page.click(named("Undo"))
-    assert page.requests == 2
-
-
-@pytest.mark.parametrize("action", ["Cut power", "Isolate", "Stall disk"])
-def test_a_double_click_acts_once_and_gets_a_plain_sentence(page, action):
-    page.click(named("S1"))
-    before = page.moment
-    page.value(f"{named(action)}.click(); {named(action)}.click()")  # Both come before the first response.
-    page.wait_until_idle()
-    assert page.text("#notice") == f"“{action}” no longer applies, so the last click did nothing."
-    page.keep_pictures("double-click")
-    page.click(named("Undo"))
-    assert page.moment == before
-
-
-def test_an_action_that_the_replicas_refuse_gets_a_plain_sentence(page):
-    page.click_on("S1", "Cut power", "Remove voter")
-    assert page.text("#notice") == "A membership change needs a leader."
-    page.errors[:] = [error for error in page.errors if "status of 400" not in error]
 
 
 def test_the_advice_for_step_e_of_figure_8_leads_to_a_guide(page):

@@ -4,7 +4,6 @@ import json
 import re
 
 import attrs
-import attrs
 import pytest
 
 from madkv.raft.core import Role
@@ -24,13 +23,10 @@ from madkv.wire.writes import ADD, CLIENT_KINDS, COMMIT, DELETE_RANGE, PREPARE, 
 from tests.raft.group import Group
 from tests.simulation.lab_page import LAPTOP, Page, css
 from tests.simulation.student import led_by_s1
-from tests.simulation.lab_page import LAPTOP, Page, css
-from tests.simulation.student import led_by_s1
 from tools.fixtures.writes import entry
 from tools.linearizability.checker import check
 from tools.linearizability.explain import shortest
 from tools.linearizability.history import Operation
-from tools.mutations.tour import stops, write_tour
 from tools.mutations.tour import stops, write_tour
 from tools.sim.group_simulation import GroupSimulation
 from tools.sim.trace.calls import page_of_violation
@@ -201,81 +197,6 @@ def test_a_non_linearizable_history_is_rendered_as_a_page():
     chain = [data["texts"][data["events"][number][3]] for number in data["violation"]["chain"]]
     assert chain == ["PUT k new → found", "GET k → old"]
     assert data["violation"]["reasons"][-1].endswith("the next call must be 2 (got old).")
-
-
-# --- The page in Chromium -------------------------------------------------------------------------------------------
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with Page() as browser:
-        browser.look(*LAPTOP, "light")
-        yield browser
-        assert browser.errors == []
-
-
-@pytest.fixture(scope="module")
-def first_stop(tmp_path_factory):
-    """The tour's first page. In one instant, r0 is elected, and r1 loses power and starts again."""
-    directory, stop = tmp_path_factory.mktemp("tour"), stops()[0]
-    write_tour(directory, [attrs.evolve(stop, runs=stop.runs[:1])])
-    return directory / "1-scene.html"
-
-
-def load(browser, url):
-    browser.open("about:blank")
-    browser.wait("location.href === 'about:blank'")
-    browser.open(url)
-    browser.wait(f"!!{css('#moment h2')}")
-
-
-def find(browser, words):
-    """Search for the next event with these words. Return the role of each replica in the panel."""
-    browser.value(f"search.value = {json.dumps(words)}; search.focus()")
-    browser.press("Enter")
-    assert words in browser.text("#moment p")
-    cells = browser.value("[...document.querySelectorAll('#moment thead small:first-of-type')].map((c) => c.innerText)")
-    return [cell.partition(",")[0] for cell in cells]
-
-
-@pytest.mark.slow
-def test_the_panel_tells_the_events_of_one_instant_apart(browser, first_stop):
-    load(browser, first_stop.as_uri())
-    assert find(browser, "r0 is the leader of term 2")[:2] == ["leader", "follower"]
-    assert find(browser, "r1 loses power")[:2] == ["leader", "down"]
-    assert find(browser, "r1 starts")[:2] == ["leader", "follower"]
-
-
-@pytest.mark.slow
-def test_a_replica_that_restarts_within_one_step_is_shown_as_down_in_between(browser, tmp_path):
-    lab = led_by_s1(3).lab
-    leader = lab.group.machines[0]
-    lab.world.note("cut off", lambda: "S1")
-    lab.world.note("crash", lambda: "S1")
-    leader.crash()
-    leader.start()
-    lab.group.check()
-    (tmp_path / "trace.html").write_text(page_of(lab.finish(), "A restart"))
-    load(browser, (tmp_path / "trace.html").as_uri())
-    roles = [find(browser, words)[0] for words in ("S1 is isolated", "S1 loses power", "S1 starts")]
-    assert roles == ["leader", "down", "follower"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("detail", "words"), [("messages", "r1 loses power"), ("all", "r0 heartbeat 0 of term 2")])
-def test_a_reload_and_a_link_return_to_the_selected_event(browser, first_stop, detail, words):
-    load(browser, first_stop.as_uri())
-    browser.value(f"detail.value = '{detail}'; detail.dispatchEvent(new Event('change'))")
-    find(browser, words)
-    browser.wait("location.hash.startsWith(`#t=${seconds(page.cursor.at, 6)}`)")
-    shown = "[element('moment').innerText, document.querySelector('.selected').innerText, detail.value]"
-    selected, link = browser.value(shown), browser.value("location.href")
-    browser.value("window.isStale = true")
-    browser.call("Page.reload")
-    browser.wait("!window.isStale && document.readyState === 'complete'")
-    assert browser.value(shown) == selected
-    load(browser, link)
-    assert browser.value(shown) == selected
 
 
 # --- The page in Chromium -------------------------------------------------------------------------------------------
