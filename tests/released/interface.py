@@ -125,9 +125,9 @@ def amp_commands() -> dict[str, dict[str, list[str]]]:
 
 def redis_commands() -> dict[str, list[int]]:
     """Return each command of the gateway with its arity, which is the number of words, or their negative minimum."""
-    import madkv.gateway.service  # noqa: F401  (its imports register the commands)
-    from madkv.gateway.commands import COMMANDS
+    from madkv.gateway.commands.table import COMMANDS
 
+    importlib.import_module("madkv.gateway.connection")  # registers the commands
     return {command.name: [command.arity] for _, command in sorted(COMMANDS.items())}
 
 
