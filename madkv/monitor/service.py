@@ -63,8 +63,12 @@ class MonitorService(Service):
         """Start listening. If that fails, the process exits with a one-line message."""
         super().startService()
         process, internals = self._process, self._process.internals()
-        self._create_collectors()
+        self._create_metrics()
         node = self._node
+        colocated = [each.service.node.decode() for each in self._internals()[1:]]
+        if self._machine is not None:  # It may be given any partition.
+            colocated += [f"s{partition}.{process.setup.number}" for partition in range(PARTITIONS_MAX)]
+        self._poller = Poller(node, process, colocated)
         routes: dict[bytes, Route] = {path: _file(*file) for path, file in FILES.items()}
         routes |= {
             b"/cluster.json": self._cluster,
@@ -88,24 +92,18 @@ class MonitorService(Service):
         self.log.info("the status page of {node} is at {url}", node=node, url=url)
         self._poller.start()
 
-    def _create_collectors(self) -> None:
-        process = self._process
-        node = self._node = process.internals().service.node.decode()
-        self._metrics = Metrics(node, self._internals, process.reactor.seconds)
-        colocated = [each.service.node.decode() for each in self._internals()[1:]]
-        if self._machine is not None:  # It may be given any partition.
-            colocated += [f"s{partition}.{process.setup.number}" for partition in range(PARTITIONS_MAX)]
-        self._poller = Poller(node, process, colocated)
+    def _create_metrics(self) -> None:
+        self._node = self._process.internals().service.node.decode()
+        self._metrics = Metrics(self._node, self._internals, self._process.reactor.seconds)
 
     def speak_for(self, node: Any) -> None:
         """Make another node of the process the first, because the present one may move to another machine."""
         if node is not self._process:
             self._metrics.stop()
-            self._poller.stop()
             self._process = node
-            self._create_collectors()
+            self._create_metrics()
             self._metrics.start()
-            self._poller.start()
+            self._poller.speak_for(self._node, node)
 
     def _internals(self) -> list[NodeInternals]:
         """Return the components of every node in this process, starting with this node."""
@@ -158,7 +156,6 @@ class Poller:
     log = Logger()
 
     def __init__(self, node: str, process: Any, colocated: Collection[str] = ()) -> None:
-        self._node = node
         self._process = process
         self._survey = Survey(process.tls_files)
         self._view = View(node, colocated)
@@ -175,6 +172,11 @@ class Poller:
     def stop(self) -> None:
         """Stop background polling."""
         self._polling.stop()
+
+    def speak_for(self, node: str, process: Any) -> None:
+        """Poll from another node of the same machine. The history and the events stay."""
+        self._view.node = node
+        self._process = process
 
     def _poll_for_history(self) -> Deferred[None]:
         return self.cluster_json().addCallbacks(
@@ -193,7 +195,7 @@ class Poller:
         return self._body
 
     def _poll(self) -> Deferred[ClusterStatus]:
-        internals, node, reactor = self._process.internals(), self._node, self._process.reactor
+        internals, node, reactor = self._process.internals(), self._view.node, self._process.reactor
         service = internals.service
         own: Status = {"node": node, "version": __version__, **service.counted(), **service.status()}
         poll = self._survey.poll_from

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from madkv.client.blocking import BlockingClient
 from madkv.monitor.view import HISTORY_POINTS
 from tests.monitor.browser import START_SECONDS_MAX, Browser
 from tests.monitor.crafted import EVENTS, EVIL
-from tests.processes import Process
+from tests.processes import Process, StoreProcess, free_address, madkv
 from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
 
@@ -117,6 +118,7 @@ def test_problems_are_displayed(browser: Browser, scene: str, summary: str, red:
         browser.look(*SIZES["wide"], "light")
         open_page(browser, daemon.wait_for(r"(http://\S+)")[1])
         assert browser.value("document.getElementById('health').innerText") == summary
+        assert browser.value("document.title") == (f"! {summary} · MadKV m.0" if red else "MadKV m.0")
         for name, count in (("ailments", red), ("warnings", amber)):
             assert browser.value(f"document.querySelectorAll('#{name} li').length") == count
             assert browser.value(f"document.getElementById('{name}').hidden") == (count == 0)
@@ -145,7 +147,62 @@ def test_the_title_warns_when_the_node_that_serves_the_page_stops(browser: Brows
         browser.wait_for("window.pauseMs > 0", WAIT_SECONDS_MAX)
         assert (browser.value("pauseMs") > 1000) == is_hidden
     browser.wait_for("!document.getElementById('gone').hidden", WAIT_SECONDS_MAX)
-    assert browser.value("document.title") == "! MadKV m.0"
+    assert browser.value("document.title") == "? no answer · MadKV m.0"
+
+
+def test_the_chart_and_past_outages_survive_a_split(tmp_path: Path, browser: Browser) -> None:
+    http = free_address()
+    peak = "document.querySelector('[data-key=s0] [data-is=peak]').textContent"
+    outages = "[...document.querySelectorAll('#events li')].filter((row) => /stopped responding/.test(row.innerText))"
+    with StoreProcess(tmp_path / "0", "--http", http) as store, BlockingClient(store.address) as client:
+        open_page(browser, f"http://{http}/")
+        with StoreProcess(tmp_path / "1", "--join", store.address):
+            browser.wait_for("document.querySelectorAll('tbody tr:not(.gone)').length === 4", WAIT_SECONDS_MAX)
+        browser.wait_for(f"{outages}.length >= 2", WAIT_SECONDS_MAX)
+        with StoreProcess(tmp_path / "1"):
+
+            def is_write_in_history() -> bool:
+                client.put("key", "value")
+                return browser.value("lastView.history.some((point) => point.rates.s0?.[1] > 0)")
+
+            wait_until(is_write_in_history)
+            history = browser.value("lastView.history")
+            split = madkv("split", "m", "--yes", "--address", store.address)
+            assert split.returncode == 0, split.stderr
+            browser.wait_for("lastView.here === 'm.0' && lastView.groups.length === 3", WAIT_SECONDS_MAX)
+            keep_pictures(browser, "split")
+            assert browser.value("lastView.history")[: len(history)] == history
+            assert browser.value(peak).startswith("peak")
+            assert browser.value(f"{outages}.length") >= 2
+
+
+def test_a_selected_line_stays_selected_while_the_lines_change(browser: Browser) -> None:
+    def report(*lines: str) -> None:
+        browser.value(f"window.ailments = {json.dumps(lines)}")
+        shown = "[...document.querySelectorAll('#ailments li')].map((line) => line.textContent)"
+        browser.wait_for(f"{shown}.join() === window.ailments.join()", WAIT_SECONDS_MAX)
+
+    with Process([sys.executable, "-m", "tests.monitor.crafted", "down"]) as daemon:
+        open_page(browser, daemon.wait_for(r"(http://\S+)")[1])
+        browser.value("""{
+            const { fetch } = window;
+            const replaced = async (response) => Response.json({ ...(await response.json()), ailments });
+            window.ailments = [];
+            window.fetch = (...given) => fetch(...given).then(replaced);
+        }""")
+        down, behind = "m.2 does not answer", "s0.1 is {} entries behind"
+        report(down, behind.format(990))
+        browser.value("""{
+            const text = document.querySelector('#ailments li:last-child').firstChild;
+            getSelection().setBaseAndExtent(text, 0, text, text.length);
+        }""")
+        for lines in (
+            ["s1.1 is 5 entries behind", down, behind.format(990)],
+            [down, down, behind.format("1,200")],
+            [behind.format(7)],
+        ):
+            report(*lines)
+            assert browser.value("getSelection().toString()") == lines[-1]
 
 
 def test_the_page_works_behind_a_proxy_under_a_path(browser: Browser) -> None:

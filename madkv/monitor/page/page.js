@@ -10,8 +10,16 @@ const byId = (id) => document.getElementById(id);
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const known = (value) => value !== null && value !== undefined;
 
+/** Replace only the part of the text that differs, so that a selection in it stays. */
 function setText(element, text) {
-  if (element.textContent !== text) element.textContent = text;
+  const old = element.textContent;
+  if (old === text) return;
+  const shorter = Math.min(old.length, text.length);
+  let head = 0, tail = 0;
+  while (head < shorter && old[head] === text[head]) head += 1;
+  while (head + tail < shorter && old.at(-1 - tail) === text.at(-1 - tail)) tail += 1;
+  if (head + tail === 0) element.textContent = text;
+  else element.firstChild.replaceData(head, old.length - head - tail, text.slice(head, text.length - tail));
 }
 
 function setAttribute(element, name, value) {
@@ -20,22 +28,18 @@ function setAttribute(element, name, value) {
 
 /** Render one child of `parent` per item, in order, reusing children by key. */
 function sync(parent, items, keyOf, template, update) {
-  const former = new Map([...parent.children].map((each) => [each.dataset.key, each]));
-  items.forEach((item, at) => {
-    const key = String(keyOf(item));
-    let element = former.get(key);
-    if (element) {
-      former.delete(key);
-    } else {
-      element = byId(template).content.firstElementChild.cloneNode(true);
-      element.dataset.key = key;
-    }
+  const keys = items.map((item) => String(keyOf(item)));
+  const former = Map.groupBy(parent.children, (each) => each.dataset.key);
+  const elements = keys.map((key) => former.get(key)?.shift() ?? byId(template).content.firstElementChild.cloneNode(true));
+  // Remove the others first. Otherwise those below them would have to move, and lose their selection.
+  for (const unused of [...former.values()].flat()) unused.remove();
+  elements.forEach((element, at) => {
+    setAttribute(element, "data-key", keys[at]);
     if (parent.children[at] !== element) parent.insertBefore(element, parent.children[at] || null);
     const parts = {};
     for (const part of element.querySelectorAll("[data-is]")) parts[part.dataset.is] ||= part;
-    update(element, parts, item);
+    update(element, parts, items[at]);
   });
-  for (const element of former.values()) element.remove();
 }
 
 function count(value) {
@@ -144,7 +148,8 @@ function showGroup(view, card, parts, group) {
       peak = Math.max(peak, reads, writes);
     }
     for (const name of ["reads", "writes"]) drawLine(parts, name, lines[name], peak || 1);
-    setText(parts.peak, peak ? `peak ${rate(peak)}/s` : "idle");
+    const withoutPeak = lines.reads.length ? "idle" : "no data yet";
+    setText(parts.peak, peak ? `peak ${rate(peak)}/s` : withoutPeak);
   }
   sync(parts.nodes, group.nodes, (node) => node.node, "node", showNode);
 }
@@ -173,11 +178,9 @@ function showEvent(view, row, parts, event) {
 
 function showLines(list, lines) {
   list.hidden = lines.length === 0;
-  list.replaceChildren(...lines.map((line) => {
-    const item = document.createElement("li");
-    item.textContent = line;
-    return item;
-  }));
+  // A line stays the same line while its figures change. The digits in a name, such as s0.1, are no figure.
+  const keyOf = (line) => line.replace(/(?<=[ (])\d[\d,.]*(?=[ %])/g, "#");
+  sync(list, lines, keyOf, "line", (item, parts, line) => setText(item, line));
 }
 
 function showMachine(view, item, parts, machine) {
@@ -217,6 +220,7 @@ function show(view) {
   const health = byId("health");
   setText(health, summary(view));
   setAttribute(health, "class", `health ${view.well ? "well" : "unwell"}`);
+  document.title = `${view.well ? "" : `! ${summary(view)} · `}MadKV ${view.here}`;
   showLines(byId("ailments"), view.ailments);
   showLines(byId("warnings"), view.warnings);
   showLines(byId("spread"), [...view.spread, ...(view.transfers ?? [])]);
@@ -252,9 +256,9 @@ async function poll() {
     const since = lastSeen ? `; showing the cluster as of ${lastSeen.toLocaleTimeString()}` : "";
     setText(gone, `This node does not answer${since}. The page of any other node shows the same cluster.`);
     gone.hidden = false;
+    document.title = `? no answer · MadKV ${lastView?.here ?? ""}`;
   }
-  for (const id of ["store", "all"]) byId(id).classList.toggle("stale", !gone.hidden);
-  document.title = `${gone.hidden && lastView.well ? "" : "! "}MadKV ${lastView?.here ?? ""}`;
+  for (const id of ["ailments", "warnings", "spread", "store", "all"]) byId(id).classList.toggle("stale", !gone.hidden);
   isPolling = false;
   clearTimeout(timer);
   const periodMs = document.hidden ? HIDDEN_PERIOD_MS : PERIOD_MS;
