@@ -19,7 +19,9 @@ theme:
   features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
 
 plugins:
-  - search: { separator: '[\s\-.,:=/()\[\]"]+' }  # so that `put` is found in `store.put("colour")`
+  - search:
+      separator: '(?:&#?\w+;|\W)+'  # any punctuation, also as an HTML entity, so that `put` is found in `store.put("colour")`
+      pipeline: []  # The theme's stop words include `get`. assets/manual.js has the site's own.
 
 extra_css: [assets/manual.css]
 extra_javascript: [assets/manual.js]
