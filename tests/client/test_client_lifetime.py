@@ -217,7 +217,9 @@ def test_looking_for_a_signal_handler_keeps_the_variables_of_a_traced_frame() ->
     assert result.result() == 1
 
 
-def test_a_finaliser_closes_a_watching_client_at_exit(server: ServerProcess) -> None:
+@pytest.mark.parametrize("imports", ["normal", "all"])
+def test_a_finaliser_closes_a_watching_client_at_exit(server: ServerProcess, imports: str, monkeypatch) -> None:
+    monkeypatch.setenv("PYTHON_LAZY_IMPORTS", imports)  # Python 3.14 ignores it.
     program = """
 import madkv
 class App:
