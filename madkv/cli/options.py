@@ -101,17 +101,24 @@ def add_store(command: argparse.ArgumentParser) -> None:
 def _add_directory(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--dir",
-        type=_path,
+        type=named_path,
         metavar="DIR",
         help="the data directory of `madkv start` on this machine, for the store's address and certificate; default: "
         f"any of {', '.join(PLACES)}",
     )
 
 
-def _path(text: str) -> Path:
+def _named(text: str) -> str:
+    if not text:  # most likely an unset variable. It must not mean the current directory, or no TLS.
+        raise argparse.ArgumentTypeError("the path is empty")
+    return text
+
+
+def named_path(text: str) -> Path:
+    """Convert an argument that names a file or a directory."""
     from pathlib import Path
 
-    return Path(text)
+    return Path(_named(text))
 
 
 def add_tls(command: argparse.ArgumentParser, *, is_operator: bool) -> None:
@@ -119,7 +126,8 @@ def add_tls(command: argparse.ArgumentParser, *, is_operator: bool) -> None:
     certificate = "your operator certificate" if is_operator else "your certificate"
     contents = "the trusted CA", certificate, "the certificate's private key"
     for option, variable, what in zip(OPTIONS, VARIABLES, contents, strict=True):
-        command.add_argument(f"--{option}", metavar="FILE", help=f"PEM file with {what}; default: ${variable}")
+        described = f"PEM file with {what}; default: ${variable}"
+        command.add_argument(f"--{option}", type=_named, metavar="FILE", help=described)
 
 
 def add_logging(command: argparse.ArgumentParser, level_help: str) -> None:

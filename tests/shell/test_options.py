@@ -72,3 +72,8 @@ def test_help_can_be_asked_for(words: str, capsys: pytest.CaptureFixture[str]) -
     with pytest.raises(SystemExit, match="0"):
         cli.main(words.split())
     assert capsys.readouterr().out.startswith("usage:")
+
+
+@pytest.mark.parametrize("words", ["start --dir=", "get k --dir=", "start --tls-ca= --tls-cert= --tls-key="])
+def test_an_empty_path_is_refused(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert refusal(words, capsys).endswith("the path is empty")
