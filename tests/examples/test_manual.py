@@ -5,6 +5,8 @@ tests/test_docs.py runs those of today's manual without TLS.
 
 import os
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -54,11 +56,18 @@ def test_a_program_does_the_same_with_tls(name: str, machine: StoreProcess) -> N
     check(CURRENT[name], machine)
 
 
+@pytest.mark.usefixtures("git_history")
+def test_the_released_cron_service_passes_its_own_test(tmp_path) -> None:
+    for name in "cron.py", "test_cron.py":
+        (tmp_path / name).write_text(released.manual(released.NEWEST)[f"examples/{name}"])
+    subprocess.run([sys.executable, "-m", "twisted.trial", "test_cron"], cwd=tmp_path, check=True)
+
+
 @pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
 def test_the_programs_of_the_release_are_found() -> None:
     """Without the Git history there would silently be none. Then this test is skipped, or fails on CI."""
     assert RELEASED
     examples = {path for path in released.manual(released.NEWEST) if path.startswith("examples/")}
-    tested = "counter fencing job_queue rate_limiter scheduler web_service".split()
+    tested = "counter cron fencing job_queue rate_limiter scheduler test_cron web_service".split()
     assert examples == {f"examples/{name}.py" for name in tested}
