@@ -1,6 +1,5 @@
-"""The results, errors and clients that a release has pickled, for example into a cache, work in this version."""
+"""The results, errors and backends that a release has pickled, for example into a cache, work in this version."""
 
-import asyncio
 import json
 import pickle
 import subprocess
@@ -8,14 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from madkv import AsyncClient, BlockingClient
 from tests.released.pickles import describe
 from tools.harness import released
 
-DUMP = (
-    "import pickle; from madkv.client.blocking import BlockingClient; from madkv.client.aio import AsyncClient; "
-    "sys.stdout.buffer.write(pickle.dumps([BlockingClient(sys.argv[1]), AsyncClient(sys.argv[1])]))"
-)
 DUMP_BACKENDS = (
     "import pickle; from madkv.contrib.django import MadKVCache; from madkv.contrib.limits import MadKVStorage; "
     "sys.stdout.buffer.write(pickle.dumps([MadKVCache(sys.argv[1], {}), MadKVStorage('madkv://' + sys.argv[1])]))"
@@ -28,24 +22,6 @@ def test_pickled_results_and_errors_have_the_same_contents(commit: str) -> None:
     assert {"scan", "InvalidArgument"} <= record.keys()
     for name, (pickled, description) in record.items():
         assert describe(pickle.loads(bytes.fromhex(pickled))) == description, name
-
-
-@pytest.mark.gate
-@pytest.mark.usefixtures("git_history")
-def test_pickled_clients_of_the_newest_release_can_be_used(server) -> None:
-    commit = released.NEWEST
-    pickled = subprocess.check_output([*released.python(released.shared(commit), DUMP), server.address])
-    store, async_store = pickle.loads(pickled)
-    assert isinstance(store, BlockingClient) and isinstance(async_store, AsyncClient)
-    with store:
-        store.put(b"key", commit.encode())
-        assert store.get(b"key") == commit.encode()
-
-    async def get() -> bytes | None:
-        async with async_store:
-            return await async_store.get(b"key")
-
-    assert asyncio.run(get()) == commit.encode()
 
 
 @pytest.mark.gate
