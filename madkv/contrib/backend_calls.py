@@ -13,7 +13,6 @@ from madkv.client.blocking.client import BlockingClient
 from madkv.client.blocking.green import polls_with_gevent
 from madkv.client.coordination.operations import delete_range
 from madkv.client.coordination.store_ops import StoreOps
-from madkv.client.io.fast_path import FastPath
 from madkv.errors import MadKVError, TimedOut
 from madkv.model.partitions import MANAGERS, PartitionMap
 
@@ -42,19 +41,7 @@ def background_of(client: BlockingClient) -> Background:
 
 def delete_prefix(client: BlockingClient, prefix: bytes) -> int:
     """Like `client.delete_range`, but the client's timeout applies to each batch instead of the whole call."""
-    return client._call(lambda path: path.run(delete_range(_TimeoutPerWrite(path), None, None, prefix)))
-
-
-class _TimeoutPerWrite(StoreOps):
-    def __init__(self, path: FastPath) -> None:
-        super().__init__(path.calls)
-        self._loop = path.loop
-        self._timeout = None if path.loop.deadline is None else path.loop.deadline - time.monotonic()
-
-    async def write(self, kind: int, key: bytes, value: bytes) -> Any:
-        if self._timeout is not None:
-            self._loop.deadline = time.monotonic() + self._timeout
-        return await super().write(kind, key, value)
+    return client._call_in_steps(lambda calls: delete_range(StoreOps(calls), None, None, prefix, calls.limited))
 
 
 class Probe:

@@ -17,6 +17,7 @@ from madkv.wire.transactions import encode_expiring
 from madkv.wire.writes import PUT_FOR
 from tests.client.any_client import of, play
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster, failure_of, network, put
+from tests.client.raw import written
 
 KEYS = [b"a", b"b"]
 
@@ -145,7 +146,7 @@ async def test_a_copy_does_not_see_the_late_deletion_of_a_key_that_expired_befor
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
         group = cluster.groups[0]
         group.expirer.stop()
-        await store._written(PUT_FOR, b"a", encode_expiring(b"1", ttl_ms=1))
+        await written(store, PUT_FOR, b"a", encode_expiring(b"1", ttl_ms=1))
         while await store.get(b"a") is not None:
             group.replica.propose(Expire(2**62, 0), lambda outcome: None)
         async with store.live_copy(b"a", b"b") as copy:

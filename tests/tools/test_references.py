@@ -13,6 +13,7 @@ from tests.needs import need
 from tests.processes import ROOT
 from tools.docs import api, commands
 from tools.docs.__main__ import PAGES
+from tools.docs.clients import VARIANTS
 
 
 @pytest.mark.parametrize("columns", ["20", "300"])
@@ -56,3 +57,10 @@ def test_the_picture_is_reproducible(tmp_path: Path) -> None:
         subprocess.run([sys.executable, "-m", "tools.docs.picture", path], cwd=ROOT, check=True)
     assert first.read_bytes() == second.read_bytes()
     assert 20_000 < first.stat().st_size < 100_000
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("path", VARIANTS, ids=lambda path: path.parent.name)
+def test_the_generated_methods_are_current(path: Path) -> None:
+    is_current = path.read_text(encoding="utf-8") == VARIANTS[path].module(path)
+    assert is_current, "run ./justw docs::clients"

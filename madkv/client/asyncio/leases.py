@@ -14,7 +14,7 @@ from typing import Any, Self
 from weakref import WeakSet
 
 from madkv.client.coordination.keeper import Grant, LeaseKeeper, keeper_of, revoke
-from madkv.client.coordination.leases import AsyncLease
+from madkv.client.coordination.leases import AsyncLease, OnLost
 from madkv.client.coordination.locks import AsyncLock
 from madkv.client.coordination.registrations import AsyncRegistration
 from madkv.client.coordination.semaphores import AsyncSemaphore
@@ -34,15 +34,18 @@ _to_release: "set[SuspendedLeases]" = set()
 class AsyncioLease(AsyncLease):
     """A lease. With `on_lost="cancel"`, losing the lease cancels the `async with` block and raises LeaseLost."""
 
-    def __init__(self, new_ops: Callable[[], StoreOps], *options: Any) -> None:
-        """See Lease and Lock for the options; `on_lost` comes last."""
-        *others, on_lost = options
+    _cancels = False
+    _task: asyncio.Task[Any] | None = None
+    """The task that runs the block."""
+    _requests = 0
+    """The task's pending cancellation requests when it entered the block."""
+    _is_cancelled = False
+    _loop: asyncio.AbstractEventLoop | None = None
+    """The event loop that renews the lease."""
+
+    def _callback_for(self, on_lost: OnLost) -> Callable[[], object] | None:
         self._cancels = on_lost == CANCEL
-        super().__init__(new_ops, *others, self._cancel if self._cancels else on_lost)
-        self._task: asyncio.Task[Any] | None = None  # the task that runs the block
-        self._requests = 0  # the task's pending cancellation requests when it entered the block
-        self._is_cancelled = False
-        self._loop: asyncio.AbstractEventLoop | None = None  # the event loop that renews the lease
+        return self._cancel if self._cancels else super()._callback_for(on_lost)
 
     async def __aenter__(self) -> Self:
         if self._cancels:
@@ -77,7 +80,7 @@ class AsyncioLease(AsyncLease):
         await super()._acquire(ops)
 
     def _renew(self, grant: Grant) -> None:
-        grant.client = self._new_ops  # a method of the client
+        grant.client = self._runner  # a method of the client
         super()._renew(grant)
 
     def _current_ops(self) -> StoreOps | None:

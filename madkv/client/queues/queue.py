@@ -1,15 +1,13 @@
-"""What `store.queue` returns."""
+"""The base classes of what `store.queue` returns. blocking/queues.py has the public methods."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from functools import partial
 from typing import Self
 
-from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transaction_base import Transaction
-from madkv.client.core.inflight import CallsInFlight
-from madkv.client.queues.stored import Job, QueueCounts, StoredQueue, check_delay, check_held, commit, write
-from madkv.client.queues.worker import Claims, Worker
+from madkv.client.core.inflight import CallsInFlight, Operation
+from madkv.client.queues.stored import Job, StoredQueue
+from madkv.client.queues.worker import Claims, Settlement, Worker
 from madkv.errors import InvalidArgument
 from madkv.limits import EXPIRY_SECONDS_MAX, LEASE_SECONDS_MAX, LEASE_SECONDS_MIN
 from madkv.model.arguments import as_seconds, check_seconds
@@ -58,8 +56,8 @@ def check_purge(job_id: str | None, failed: bool, waiting: bool) -> None:
         raise InvalidArgument("say which jobs to purge: give either a failed job's id, failed=True or waiting=True")
 
 
-class AsyncQueue(Queue):
-    """The asyncio client's queue. Await its methods, which BlockingQueue describes."""
+class AsyncQueueBase(Queue):
+    """The asyncio client's queue."""
 
     def __init__(
         self,
@@ -75,60 +73,31 @@ class AsyncQueue(Queue):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.close()
+        await self._call_close()
 
-    async def put(
-        self, value: bytes | str, delay: float | timedelta = 0, priority: int = 0, txn: Transaction | None = None
-    ) -> str:
-        """Add a job, and return its id. With `txn`, it is added when that transaction commits."""
+    def _random_bytes(self) -> bytes:
+        return self._current_calls().driver.new_client_id()
+
+    def _call_change[T](self, operation: Operation[T]) -> Awaitable[T]:
         calls = self._current_calls()
-        job_id, changes = self._stored.new_job(value, delay, priority, calls.driver.new_client_id())
-        if txn is None:
-            await calls.limited(commit(StoreOps(calls), {}, changes))
-        else:
-            write(txn, changes)
-        return job_id
+        return calls.limited(operation(calls))
 
-    async def take(self, count: int = 1, wait: float | timedelta | None = None) -> list[Job]:
-        """Wait for a job, and return up to `count` of them; none after `wait` seconds. Cancelling this loses no job."""
-        seconds = check_take(count, wait)
-        return await self._worker_on(self._current_calls()).take(Claims(), count, seconds)
+    def _call_in_steps[T](self, operation: Operation[T]) -> Awaitable[T]:
+        return operation(self._current_calls())
 
-    async def done(self, job: Job, txn: Transaction | None = None) -> bool:
-        """Delete a job. If this worker has lost it, return False, or with `txn` raise LeaseLost."""
-        self._stored.check_job(job)
-        worker = self._worker_on(calls := self._current_calls())
-        if txn is None:
-            return await calls.limited(worker.settle(job, self._stored.finish))
-        worker.forget(job)
-        check_held(job, await txn.get(job.key))
-        write(txn, self._stored.finishing(job))
-        return True
+    def _call_get(self, txn: Transaction, key: bytes) -> Awaitable[bytes | None]:
+        value: Awaitable[bytes | None] = txn.get(key)
+        return value
 
-    async def retry(self, job: Job, delay: float | timedelta = 0) -> bool:
-        """Count a failure, and return a job to the queue. Return False if this worker has lost it."""
-        self._stored.check_job(job)
-        fail, calls = partial(self._stored.fail, delay=check_delay(delay)), self._current_calls()
-        return await calls.limited(self._worker_on(calls).settle(job, fail))
+    def _call_take(self, count: int, seconds: float | None) -> Awaitable[list[Job]]:
+        return self._worker_on(self._current_calls()).take(Claims(), count, seconds)
 
-    async def counts(self) -> QueueCounts:
-        """Count the jobs in each state, and the workers."""
-        return await self._stored.counts(StoreOps(self._current_calls()))
+    def _call_settle(self, job: Job, how: Settlement) -> Awaitable[bool]:
+        return self._call_change(lambda calls: self._worker_on(calls).settle(job, how))
 
-    async def failed(self, limit: int | None = 100) -> list[Job]:
-        """Return the oldest jobs that were set aside."""
-        return await self._stored.failed_jobs(StoreOps(self._current_calls()), limit)
+    def _forget(self, job: Job) -> None:
+        self._worker_on(self._current_calls()).forget(job)
 
-    async def requeue(self, id: str | None = None) -> int:
-        """Make the failed job with this id ready again, or all failed jobs. Return their number."""
-        return await self._stored.requeue(StoreOps(self._current_calls()), id)
-
-    async def purge(self, id: str | None = None, *, failed: bool = False, waiting: bool = False) -> int:
-        """Delete the failed job with this id, or with `failed` all failed jobs, or with `waiting` those that wait."""
-        check_purge(id, failed, waiting)
-        return await self._stored.purge(StoreOps(self._current_calls()), id, waiting)
-
-    async def close(self) -> None:
-        """Return the jobs that this worker still has, without counting a failure."""
+    async def _call_close(self) -> None:
         if self._worker is not None and self._worker.calls is self._current_calls():
             await self._worker.close()
