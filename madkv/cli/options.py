@@ -1,7 +1,5 @@
 """Helpers for declaring subcommands and their shared options."""
 
-from __future__ import annotations
-
 import argparse
 
 from madkv.client.certificates import PLACES

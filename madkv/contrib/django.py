@@ -15,7 +15,7 @@ from contextlib import suppress
 from copy import copy
 from functools import partial
 from operator import methodcaller
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
 from madkv import BlockingClient, BlockingTransaction, Denied, InvalidArgument, MadKVError, Rejected, TimedOut
 from madkv.contrib.common import Namespace, needs_extra, ttl_until
@@ -33,8 +33,6 @@ DEADLINE = struct.Struct("!d")
 DELETE_KEYS_MAX = 1000
 """The number of keys that `delete_many` deletes in one transaction. So many fit, whatever their length."""
 OPTIONS = "timeout", "tls", "fail_fast", "ignore_outages"
-
-T = TypeVar("T")
 
 
 class MadKVCache(Backend, BaseCache):
@@ -91,7 +89,7 @@ class MadKVCache(Backend, BaseCache):
 
     # --- Calls to the store -------------------------------------------------------------------------------------------
 
-    def _call(self, names: Collection[bytes], call: Callable[[BlockingClient], T]) -> T | None:
+    def _call[T](self, names: Collection[bytes], call: Callable[[BlockingClient], T]) -> T | None:
         """Return the result of a call on these keys, or None if it met an outage that this cache ignores."""
         try:
             with self._guarded_store(*names) as store:
@@ -117,7 +115,7 @@ class MadKVCache(Backend, BaseCache):
         stored = self._call([name], lambda store: store.get(name))
         return stored if _is_live(stored) else None
 
-    def _transact(self, names: Collection[bytes], function: Callable[[BlockingTransaction], T]) -> T | None:
+    def _transact[T](self, names: Collection[bytes], function: Callable[[BlockingTransaction], T]) -> T | None:
         return self._call(names, lambda store: store.transact(function))
 
     def _write(self, pairs: dict[bytes, bytes], deadline: float) -> list[bytes]:

@@ -1,7 +1,5 @@
 """Output and exit statuses of commands. A command completes its work even if its output cannot be written."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

@@ -10,8 +10,6 @@ then, as after a fork. Callers share no lock either, which a fork or a signal ha
 Imports are kept light for the line client's start-up.
 """
 
-from __future__ import annotations
-
 import _thread
 import codecs
 import os

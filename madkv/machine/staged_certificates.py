@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from shutil import rmtree
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 from twisted.application.internet import TimerService
@@ -38,9 +38,6 @@ from madkv.storage.directory.mount_points import is_vacant, make_private, move_f
 from madkv.storage.files import is_disk_full
 from madkv.storage.spare import create_spare
 from madkv.tls import DAY_SECONDS, TLSFiles
-
-T = TypeVar("T")
-
 
 POLL_SECONDS = 1.0
 """The wall clock is polled because it can jump at any time, without notification, past the certificate's expiry."""
@@ -76,7 +73,7 @@ class StagedCertificates:
         self._source = source
         self._hosts: list[str] = []
 
-    def _in_thread(self, work: Callable[[], T]) -> Deferred[T]:
+    def _in_thread[T](self, work: Callable[[], T]) -> Deferred[T]:
         return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), work)
 
     def stage(self) -> Deferred[TLSFiles]:

@@ -2,7 +2,7 @@
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 from twisted.internet.interfaces import IReactorTime
@@ -14,10 +14,8 @@ from madkv.replica.damage import Damage
 from madkv.replica.interfaces import FSM
 from madkv.storage.records import Damaged
 
-T = TypeVar("T")
 
-
-class RoundRobin(OrderedDict[Hashable, deque[T]]):
+class RoundRobin[T](OrderedDict[Hashable, deque[T]]):
     """A fair queue: an owner with a thousand items delays the others by only one item at a time.
 
     Maps each owner to its items in FIFO order. The first key is the owner that is served next.

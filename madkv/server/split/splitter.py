@@ -16,7 +16,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.task import deferLater
@@ -53,8 +53,6 @@ RETRY_SECONDS = 0.5
 """The pause after a failed attempt, and between two checks of an obstacle."""
 MANAGERS_SILENT_SECONDS_MAX = 1.0
 """Only the managers can end a fence. So it begins only if they have responded this recently."""
-
-T = TypeVar("T")
 
 
 class SourceNode(Owner[StateMachine], Protocol):
@@ -333,7 +331,7 @@ class Splitter:
                 raise Busy(otherwise)
             await deferLater(self._clock, POLL_SECONDS)
 
-    def _read(self, work: Callable[[], T]) -> T:
+    def _read[T](self, work: Callable[[], T]) -> T:
         """Run `work` as a read of the replica, which releases its LMDB reader afterwards. Raises MadKVError."""
         replica, results = self._host.replica, list[T | MadKVError]()
 
