@@ -214,11 +214,12 @@ class RunTests(OnAClock):
         self.result(taking)
 
     def test_a_function_that_goes_on_after_a_loss_is_reported(self):
-        self.store.lock("job", seconds=3).run(lambda: Deferred().addErrback(lambda _: Deferred()))
+        running = self.store.lock("job", seconds=3).run(lambda: Deferred().addErrback(lambda _: Deferred()))
         self.advance()
         self.other.delete("job")
         self.advance(60)
         self.assertIn("the lock job was lost 5 s ago, but its function is still running", self.notices[-1])
+        self.error(running, LockLost)
 
     def test_a_function_that_notices_the_loss_itself_is_cancelled_too(self):
         async def work():
@@ -270,7 +271,7 @@ class RunTests(OnAClock):
             try:
                 await Deferred()
             finally:
-                await deferLater(self.clock, 30, cleaned.append, True)
+                await deferLater(self.clock, 5, cleaned.append, True)
 
         cleaned, running = [], self.store.lock("job", seconds=3).run(work)
         self.assertPending(running)

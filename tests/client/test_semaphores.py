@@ -34,7 +34,7 @@ def test_at_most_count_clients_hold_a_permit(group: Group) -> None:
     enter(second)
     with pytest.raises(LockTaken, match="the semaphore s is taken: me"):
         enter(third)
-    assert len(group.pairs) == len(group.leases) == 2, "the third has left the queue"
+    assert len(group.pairs) / 2 == len(group.leases) == 2, "the third has left the queue"
     leave(first)
     assert enter(third).token > second.token
     leave(second)
@@ -83,7 +83,7 @@ def test_a_client_that_has_lost_its_place_in_the_queue_joins_again(group: Group)
 
     steps.on_pause = look
     assert enter(waiting).is_held
-    assert group.pairs.keys() == {waiting.name} != set(first)
+    assert {key for key in group.pairs if b"#" not in key} == {waiting.name} != set(first)
 
 
 @pytest.mark.parametrize("name", [b"s/eu", b"s/42", b"s/0", b"s/0000000000000001/a", b"s/00000000deadbeef"])
@@ -237,7 +237,7 @@ async def test_permits_are_granted_in_arrival_order(face: str) -> None:
             working = []
             for number in range(6):
                 working.append(Deferred.fromCoroutine(work(number)))
-                await wait_in_reactor(network, lambda number=number: len(group.fsm.leases.attached) >= 3 + number)
+                await wait_in_reactor(network, lambda number=number: len(group.fsm.leases.attached) >= 2 * (3 + number))
             assert not order
             for each in held:
                 await each.release()

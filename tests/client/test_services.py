@@ -107,7 +107,7 @@ class ElectionTests(OnAClock):
         election.startService()
         self.advance(1.5)
         self.assertIsNone(self.result(self.other.lock_holder("leader")))
-        self.assertEqual(2, len(self.flushLoggedErrors(ZeroDivisionError)))
+        self.assertEqual(1, len(self.flushLoggedErrors(ZeroDivisionError)))
         self.assertAlternates(2)
 
     def test_a_child_can_stop_the_service_while_it_starts(self):

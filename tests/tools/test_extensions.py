@@ -70,6 +70,7 @@ def with_lease(tmp_path_factory):
 
 def test_append_works_in_all_clients_and_passes_the_tests_of_kinds(tmp_path):
     copy = patched(tmp_path, "append")
+    python(copy, "-m", "tools.docs.clients")
     (copy / "tests/test_append.py").write_text(CLIENTS)
     python(copy, "-m", "tests.released.directories")
     files = "test_append", "wire/test_write_kinds", "client/test_refused_writes", "server/test_access_matrix"

@@ -134,7 +134,7 @@ class AsyncioBase(InFlightClient):
         return operation(self._current_calls())
 
     def _call_transact[T](self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> Awaitable[T]:
-        return self._call_read(lambda calls: self._transact(function))
+        return self._transact(function)
 
     def _call_lead[T](
         self, new_lock: Callable[[], AsyncioLock], function: Callable[[AsyncioLock], Awaitable[T]]

@@ -14,11 +14,12 @@ from typing import Any, Self
 from weakref import WeakSet
 
 from madkv.client.coordination.keeper import Grant, LeaseKeeper, keeper_of, revoke
-from madkv.client.coordination.leases import AsyncLease, OnLost
+from madkv.client.coordination.leases import AsyncLease, OnLost, still_running
 from madkv.client.coordination.locks import AsyncLock
 from madkv.client.coordination.registrations import AsyncRegistration
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.coordination.user_task import CLEANUP_SECONDS, REPEAT_SECONDS
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.sync import Waiters
 from madkv.client.io.event_loop import Loop
@@ -39,7 +40,9 @@ class AsyncioLease(AsyncLease):
     """The task that runs the block."""
     _requests = 0
     """The task's pending cancellation requests when it entered the block."""
-    _is_cancelled = False
+    _cancellations = 0
+    """How often this lease has cancelled the task."""
+    _again: asyncio.TimerHandle | None = None
     _loop: asyncio.AbstractEventLoop | None = None
     """The event loop that renews the lease."""
 
@@ -48,18 +51,22 @@ class AsyncioLease(AsyncLease):
         return self._cancel if self._cancels else super()._callback_for(on_lost)
 
     async def __aenter__(self) -> Self:
+        await self._begin()  # first, because `_task` may belong to another task's block
         if self._cancels:
             self._task = asyncio.current_task()
             assert self._task is not None
-            self._requests, self._is_cancelled = self._task.cancelling(), False
-        await self._begin()
+            self._requests, self._cancellations = self._task.cancelling(), 0
         return self
 
     async def __aexit__(self, *raised: Any) -> None:
         task, self._task = self._task, None
         is_lost = False
-        if task is not None and self._is_cancelled:  # same logic as asyncio.timeout
-            is_lost = task.uncancel() <= self._requests and asyncio.CancelledError in raised
+        if task is not None and self._again is not None:  # same logic as asyncio.timeout
+            self._again.cancel()
+            self._again = None
+            for _ in range(self._cancellations):
+                task.uncancel()
+            is_lost = task.cancelling() <= self._requests and asyncio.CancelledError in raised
         await super().__aexit__(*raised)
         if is_lost:
             raise self.lost(f"{self.shown} was lost") from raised[1]
@@ -71,9 +78,15 @@ class AsyncioLease(AsyncLease):
         return await super().acquire()
 
     def _cancel(self) -> None:
-        if self._task is not None:
-            self._is_cancelled = True
-            self._task.cancel()
+        """Cancel the block, and as `run` does, do so repeatedly after the time for its cleanup."""
+        if self._task is None or self._task.done():
+            return
+        if self._cancellations == 1 and self._ops is not None:
+            self._ops.notice(still_running(self.shown))
+        seconds = REPEAT_SECONDS if self._cancellations else CLEANUP_SECONDS
+        self._again = asyncio.get_running_loop().call_later(seconds, self._cancel)
+        self._cancellations += 1
+        self._task.cancel()
 
     async def _acquire(self, ops: StoreOps) -> None:
         self._loop = asyncio.get_running_loop()
@@ -92,6 +105,7 @@ class AsyncioLease(AsyncLease):
         """Switch to the running event loop, and forget the tasks and timers of the previous one."""
         self._ops, self._loop = ops, asyncio.get_running_loop()
         self._renewals, self._waiters, self._cancel_check = {}, Waiters(), lambda: None
+        self._granting = {}
         keeper_of(ops).leases[self] = None
         self._check_loss()
 

@@ -10,9 +10,11 @@ from madkv.client.blocking.green import Opener
 from madkv.client.coordination.transaction_base import Transaction
 from madkv.client.core.inflight import Operation
 from madkv.client.core.sync import SingleFlight
+from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.client.queues.queue import Queue
 from madkv.client.queues.stored import Job
 from madkv.client.queues.worker import Claims, Settlement
+from madkv.errors import TimedOut, WriteTimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
 
@@ -82,7 +84,12 @@ class BlockingQueueBase(Queue):
         async def settle() -> bool:
             return await self._worker_on(background.calls).settle(job, how)
 
-        return background.run(settle())
+        try:
+            return background.run_in_time(settle())
+        except TimedOut as error:
+            if isinstance(error, WriteTimedOut) or is_from_signal_handler(error):
+                raise
+            raise WriteTimedOut(f"{error}; the client keeps trying in the background") from None
 
     def _forget(self, job: Job) -> None:
         if self._background is not None and self._worker is not None:

@@ -32,9 +32,9 @@ class AsyncQueue(AsyncQueueBase):
     async def take(self, count: int = 1, wait: float | timedelta | None = None) -> list[Job]:
         """Wait for a job, and return up to `count` of them, at most 64. Pass each to `done` or `retry`.
 
-        After `wait` seconds without a job, the list is empty. The client's `timeout` does not apply: this waits out an
-        outage, and raises TimedOut if it has no answer soon after `wait` has ended. Raises OutOfSpace if the disks
-        are full, and Abandoned if the queue or its client is closed meanwhile.
+        After `wait` seconds without a job, the list is empty. Raises TimedOut if an outage lasts for the client's
+        `timeout`, or beyond the end of `wait`; no job is lost then. Raises OutOfSpace if the disks are full, and
+        Abandoned if the queue or its client is closed meanwhile.
         """
         return await self._call_take(count, check_take(count, wait))
 

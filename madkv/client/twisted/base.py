@@ -142,7 +142,7 @@ class TwistedBase(InFlightClient):
 
     def _call_transact[T](self, function: Callable[[DeferredTransaction], Awaitable[T]]) -> Deferred[T]:
         # `except Exception` catches Twisted's CancelledError too, and the function may then wait again.
-        return self._deferred(self._transact(lambda txn: function(DeferredTransaction(txn)), RETRY_SECONDS_MIN))
+        return Deferred.fromCoroutine(self._transact(lambda txn: function(DeferredTransaction(txn)), RETRY_SECONDS_MIN))
 
     def _call_lead[T](
         self, new_lock: Callable[[], TwistedLock], function: Callable[[TwistedLock], Awaitable[T]]
