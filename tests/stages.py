@@ -20,6 +20,7 @@ DEEP = {
     "stress": (
         "raft/",
         "simulation/",
+        "client/test_controllers_under_faults.py",
         "client/test_stress.py",
         "contrib/celery/test_faults.py",
         "e2e/test_flooded_ports.py",

@@ -44,6 +44,26 @@ async def use_async(store: AsyncClient | TwistedClient) -> None:
     async with store.live_copy(prefix="settings/") as copy:
         assert_type((await copy.newer_than(copy.pairs))["settings/colour"], bytes)
 
+def use_blocking(store: BlockingClient) -> None:
+    assert_type(store.add("visits"), int)
+    assert_type(store.swap("colour", "green"), bytes | None)
+    assert_type(store.transact(lambda txn: txn.exists("colour")), bool)
+    assert_type(store.lock_waiters("job").waiters[0].value, bytes)
+    assert_type(store.queue("jobs").take(), list[Job])
+    with store.watch(prefix="jobs/") as watch:
+        assert_type(next(watch).key, bytes | None)
+
+async def use_asyncio(store: AsyncClient) -> None:
+    async with store as same:
+        assert_type(same, AsyncClient)
+    assert_type(await store.add("visits"), int)
+    assert_type(await store.swap("colour", "green"), bytes | None)
+    assert_type(await store.transact(lambda txn: txn.exists("colour")), bool)
+    assert_type((await store.lock_waiters("job")).waiters[0].value, bytes)
+    assert_type(await store.queue("jobs").take(), list[Job])
+    async with store.watch(prefix="jobs/") as watch:
+        assert_type((await anext(watch)).key, bytes | None)
+
 async def count(txn: DeferredTransaction, key: str) -> int:
     return len(await txn.keys(prefix=key))
 
@@ -53,6 +73,8 @@ async def serve(lock: TwistedLock) -> str:
 def use_deferreds(store: TwistedClient) -> None:
     assert_type(store.transact(count, "jobs/"), Deferred[int])
     assert_type(store.lead("leader", serve), Deferred[str])
+    assert_type(store.add("visits"), Deferred[int])
+    assert_type(store.scan(prefix="jobs/"), Deferred[list[tuple[bytes, bytes]]])
     assert_type(result_of(store.lock("job").acquire()), TwistedLock)
     assert_type(result_of(store.lock("job").run(store.get, "key")), bytes | None)
     assert_type(result_of(store.lease().run(len, "text")), int)
