@@ -21,12 +21,14 @@ def _top(commands: Commands) -> argparse.ArgumentParser:
     command = add_command(
         commands,
         "top",
-        "operate.top:top managers seconds limit json",
+        "operate.top:top managers seconds limit key json",
         "show the programs and keys with the most calls",
         "The servers count calls by key only while this command runs. A page of a scan, or a response to a watch, is "
-        "one read of the range's first key. A transaction is one write of its program, and one of each key that it "
-        "changes. Each server tracks up to 4,096 keys and forgets the rarest, so the rates of rare keys may be too "
-        "low.",
+        "one read of the range's first key, and a range delete is one write of it. A write counts only if it takes "
+        "effect, unlike an aborted transaction, a failed compare-and-swap or the delete of a missing key. A "
+        "transaction is one write of its program in each partition that it changes, and one of each key that it "
+        "changes. Granting, renewing or releasing a lease is a write of no key. Each server tracks up to 4,096 keys "
+        "and forgets the rarest, so the rates of rare keys may be too low.",
         _STATUSES,
     )
     command.add_argument(
@@ -39,6 +41,7 @@ def _top(commands: Commands) -> argparse.ArgumentParser:
         metavar="N",
         help=f"how many programs and keys to show, at most {SAMPLE_ROWS_MAX}; default: %(default)s",
     )
+    command.add_argument("--key", type=os.fsencode, help="show who calls this key, by program and address")
     return command
 
 

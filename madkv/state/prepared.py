@@ -61,6 +61,8 @@ class PreparedTransactions:
         self.changed_bytes = 0
         self.added: Listeners[[]] = Listeners()
         """Called when a prepared transaction or commit record is added. The server must ensure that it is resolved."""
+        self.on_committed: Listeners[[PreparedTransaction]] = Listeners()
+        """Called with a prepared transaction whose writes have just been applied."""
         self.resolved: list[TransactionId] = []
         """The transactions resolved by the current entry."""
         self.on_resolved: Listeners[[list[TransactionId]]] = Listeners()
@@ -272,7 +274,8 @@ class PreparedTransactions:
 
     def adopt(self, other: "PreparedTransactions") -> None:
         """Take over the state of an instance loaded from a snapshot, keeping the callbacks."""
-        self.__dict__.update({**other.__dict__, "added": self.added, "on_resolved": self.on_resolved})
+        callbacks = {"added": self.added, "on_committed": self.on_committed, "on_resolved": self.on_resolved}
+        self.__dict__.update(other.__dict__ | callbacks)
 
     def _change(self, key: bytes, row: bytes | None) -> None:
         self.changed_rows[key] = row

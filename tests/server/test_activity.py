@@ -17,10 +17,11 @@ from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob
 from madkv.wire.keys import encode_keys
-from madkv.wire.transactions import Change, ReadSet, encode_number, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, encode_number, encode_range_delete, encode_transaction
+from madkv.wire.two_phase import RESOLVE_ABORT, RESOLVE_COMMIT, TransactionId, encode_commit
 from madkv.wire.usage import decode_usage, encode_usage, prefix_of
-from madkv.wire.writes import ADD, PUT, RENEW, REVOKE, TRANSACT
-from tests.server.guarded import OPERATOR, Program, bind, error_in, serve
+from madkv.wire.writes import ADD, COMMIT, DELETE, DELETE_RANGE, EXPIRE, PUT, RENEW, REVOKE, TRANSACT
+from tests.server.guarded import OPERATOR, Program, bind, error_in, reads, serve, steps
 from tools.fixtures.replicas import Alone
 
 
@@ -35,6 +36,13 @@ class Server:
 
     def program(self, name: str) -> Program:
         return Program(self.factory, name).open(name.encode().ljust(16))
+
+    def begin_sample(self, key: bytes | None = None) -> None:
+        self.operator.send(codec.SAMPLE, codec.fields(ms=500, key=key))
+
+    def end_sample(self) -> Any:
+        self.clock.advance(0.5)
+        return json.loads(self.operator.answers()[0][b"sample"])
 
     def holder(self, key: bytes) -> Box:
         return self.operator.call(codec.HOLDER, codec.fields(key=key))
@@ -61,6 +69,68 @@ def test_a_sample_has_only_the_successful_calls_of_its_own_time(server: Server) 
     assert [(name, *calls) for name, _, *calls in sample["programs"]] == [("web", 3, 1)]
     assert server.factory.calls_by_program()["web"] == (4, 2)
     assert not server.factory.activity.samples
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "value"),
+    [
+        (TRANSACT, b"k", encode_transaction(reads(b"taken"), [Change(b"k", b"v")])),
+        (TRANSACT, b"k", bind(b"k", 99)),
+        (TRANSACT, b"k", encode_transaction(reads(b"k"), [])),
+        (COMMIT, b"k", encode_commit([1], reads(b"taken"), [Change(b"k", b"v")])),
+        (DELETE, b"k", b""),
+        (DELETE_RANGE, b"k", encode_range_delete(b"l", 10)),
+        (EXPIRE, b"k", encode_number(1000)),
+        (RENEW, b"k", encode_number(99)),
+        (REVOKE, b"k", encode_number(99)),
+    ],
+    ids=["conflict", "lost lease", "read-only", "commit", "delete", "range", "expire", "renew", "revoke"],
+)
+def test_a_sample_omits_a_write_without_effect(server: Server, kind: int, key: bytes, value: bytes) -> None:
+    web = server.program("web")
+    web.write(PUT, b"taken", b"v")
+    server.begin_sample()
+    assert not isinstance(web.write(kind, key, value), Exception)
+    web.write(PUT, b"new", b"v")
+    sample = server.end_sample()
+    assert (sample["calls"], sample["keys"]) == ([0, 1], [["new", 0, 1]])
+
+
+def test_a_lease_is_a_write_of_its_program_but_of_no_key(server: Server) -> None:
+    web = server.program("web")
+    server.begin_sample()
+    lease = encode_number(web.grant(b"lock"))
+    assert web.write(RENEW, b"lock", lease) and web.write(REVOKE, b"lock", lease)
+    sample = server.end_sample()
+    assert (sample["calls"], sample["keys"]) == ([0, 3], [])
+
+
+def test_a_participant_counts_a_transaction_only_when_it_commits(server: Server) -> None:
+    web, recovery = server.program("web"), server.program("recovery")
+    committed, aborted, undecided = (TransactionId(7, 1, sequence) for sequence in (1, 2, 3))
+    server.begin_sample()
+    for key, transaction in (b"committed", committed), (b"aborted", aborted), (b"undecided", undecided):
+        web.prepare(key, transaction)
+    for action, transaction in (RESOLVE_COMMIT, committed), (RESOLVE_COMMIT, committed), (RESOLVE_ABORT, aborted):
+        assert error_in(recovery.call(codec.SETTLE, steps(action, transaction))) is None
+    (running,) = server.factory.activity.samples
+    sample = server.end_sample()
+    assert sample["keys"] == [["committed", 0, 1]]
+    assert [(name, *calls) for name, _, *calls in sample["programs"]] == [("web", 0, 1)]
+    assert list(running.prepared) == [undecided]
+
+
+def test_a_sample_of_one_key_has_only_its_callers_with_their_addresses(server: Server) -> None:
+    web, batch, other = map(server.program, ("web", "batch", "other"))
+    server.begin_sample(b"\xff")
+    web.get(b"\xff")
+    web.call(codec.READ, blob(b"keys", encode_keys([b"a", b"\xff"])))
+    batch.write(TRANSACT, b"a", encode_transaction(ReadSet(), [Change(b"a", b"v"), Change(b"\xff", b"v")]))
+    other.write(PUT, b"a", b"v")
+    sample = server.end_sample()
+    assert sample["programs"] == [["web", web.protocol.peer, 2, 0], ["batch", batch.protocol.peer, 0, 1]]
+    assert (sample["key"], sample["calls"]) == ("\xff", [2, 1])
+    assert isinstance(error_in(server.operator.call(codec.SAMPLE, codec.fields(ms=1, key=b""))), InvalidArgument)
 
 
 def test_samples_are_limited_and_end_with_their_connection(server: Server) -> None:
