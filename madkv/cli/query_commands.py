@@ -73,12 +73,13 @@ def _holder(commands: Commands) -> argparse.ArgumentParser:
         commands,
         "holder",
         "operate.holder:holder managers key json",
-        "show which program holds a lock, and at which address",
-        "It also shows the lease of any other leased key. The address is that of the last renewal, as the server sees "
-        "it. A new leader learns the holder at the next renewal.",
-        "0 it is held; 1 it is free, or not a lock; 2 failed, with the reason on stderr",
+        "show who holds a lock or a semaphore, and who waits",
+        "Each has its program, its address and its value. The text lists the first ten holders and waiters, and --json "
+        "all. The command also shows the lease of any other leased key. The address is that of the last renewal, as "
+        "the server sees it. A new leader learns it at the next renewal.",
+        "0 it has a holder; 1 it is free, or not a lock; 2 failed, with the reason on stderr",
     )
-    command.add_argument("key", type=os.fsencode, metavar="KEY", help="the lock's name")
+    command.add_argument("key", type=os.fsencode, metavar="KEY", help="the name of the lock or the semaphore")
     return command
 
 

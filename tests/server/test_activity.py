@@ -179,6 +179,12 @@ def test_the_holder_is_who_last_renewed_the_lease_in_this_term(server: Server) -
     assert b"lease" not in server.holder(b"lock")
 
 
+def test_the_holder_of_a_lock_comes_with_its_value(server: Server) -> None:
+    web = server.program("web")
+    web.write(TRANSACT, b"k", encode_transaction(ReadSet(), [Change(b"k", b"pod", web.grant(b"k"), is_stamped=True)]))
+    assert server.holder(b"k")[b"value"] == web.get(b"k")
+
+
 def test_the_renewals_of_released_leases_are_forgotten(server: Server) -> None:
     web = server.program("web")
     kept = web.grant(b"kept")
