@@ -1,7 +1,7 @@
 """Log throttling, for messages that remote hosts can trigger at will and for transient failures."""
 
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -27,8 +27,8 @@ class ThrottledLog:
         self._level = level
         self._sources: dict[Hashable, tuple[float, int]] = {}  # when the next line is due, and the suppressed lines
 
-    def emit(self, line: str, source: Hashable = None) -> None:
-        """Log the line, or count it as suppressed."""
+    def emit(self, line: str | Callable[[], str], source: Hashable = None) -> None:
+        """Log the line, or count it as suppressed. A function that returns the line is called only if it is logged."""
         now = self._clock.seconds()
         if source not in self._sources and len(self._sources) >= SOURCES_MAX:
             self._sources = {each: state for each, state in self._sources.items() if now < state[0]}
@@ -40,7 +40,7 @@ class ThrottledLog:
             return
         more = f" ({suppressed:,} similar lines suppressed)" if suppressed else ""
         self._sources[source] = now + LOG_THROTTLE_SECONDS, 0
-        self._log.emit(self._level, "{line}{more}", line=line, more=more)
+        self._log.emit(self._level, "{line}{more}", line=line() if callable(line) else line, more=more)
 
 
 class DeduplicatedLog:

@@ -47,6 +47,10 @@ class RightsBarrier:
             self._replica.read(b"", self._wake)
         return Postponed()
 
+    def holds(self, connection: BoxProtocol) -> bool:
+        """Return whether a connection waits for the barrier to open."""
+        return connection in self._held
+
     def propose(self, table: Table, applied: Callable[[], None] | None = None) -> None:
         """As the leader, propose a table, unless an earlier one is not applied yet. Call `applied` once it is."""
         if not self._proposed:
