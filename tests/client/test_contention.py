@@ -65,7 +65,7 @@ class WaitersTests(OnAClock):
         self.assertEqual([[b"b"], [b"c"]], self.values("job"))
 
     def test_a_semaphore_tells_holders_from_waiters(self):
-        self.result(self.other.put_many({"pool": "plain", "pool/0": "", "pool/#": "x"}))
+        self.result(self.other.put_many({"pool": "plain", "pool/0": "", "pool/#": "x", f"pool/{1:016}": "some text"}))
         _, second, *_ = self.join(lambda value: self.store.semaphore("pool", 2, value=value), "abcd")
         self.assertEqual([[b"a", b"b"], [b"c", b"d"]], self.values("pool"))
         second.callback(None)

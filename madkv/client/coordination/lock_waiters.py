@@ -10,8 +10,8 @@ from madkv.errors import InvalidArgument
 from madkv.limits import KEY_BYTES_MAX
 from madkv.model.arguments import check_key
 
-LEASE_NUMBER_MAX = 2**56 - 1
-"""Lease numbers stay below this for the next two thousand years; see `token_at`."""
+TOKEN_MAX = 2**56 - 1
+"""Tokens and lease numbers stay below this for the next two thousand years; see `token_at`."""
 
 
 class Contender(NamedTuple):
@@ -54,9 +54,11 @@ async def _of_lock(calls: CallsInFlight, name: bytes) -> LockWaiters:
 
 
 async def _of_semaphore(calls: CallsInFlight, name: bytes) -> LockWaiters:
-    last = name + SUFFIX % LEASE_NUMBER_MAX
+    last = name + SUFFIX % TOKEN_MAX
     pairs = dict(await calls.scan(name + COUNT_SUFFIX % 0, last)) if len(last) <= KEY_BYTES_MAX else {}
-    entries = sorted((token, key) for key, entry in pairs.items() if (token := token_of(name, key, entry)))
+    entries = sorted(
+        (token, key) for key, entry in pairs.items() if 0 < (token := token_of(name, key, entry)) <= TOKEN_MAX
+    )
     counts = [pairs.get(name + COUNT_SUFFIX % int(key[-16:], 16), b"") for _, key in entries]
     # Clients before 0.13.0 record no count, so assume that of any other.
     usual = next(filter(bytes.isdigit, counts), b"%d" % len(entries))
