@@ -1,7 +1,9 @@
 """An elected process that watches keys misses no change, and does no work without its lock."""
 
 import asyncio
+import contextlib
 import gc
+import time
 
 import pytest
 from twisted.application.service import MultiService
@@ -14,6 +16,7 @@ from madkv import (
     ElectionService,
     InUse,
     InvalidArgument,
+    LeaseLost,
     LockLost,
     RegistrationService,
     TimedOut,
@@ -53,6 +56,13 @@ class EachTests(OnAClock):
 
     def test_its_own_error_skips_the_item(self):
         self.assertEqual([b"b"], self.resumes_with(lambda: 1 / 0))
+
+    def test_a_generator_function_is_refused(self):
+        def steps(change):
+            yield
+
+        self.assertIn("generator", str(self.error(self.watch.each(steps), InvalidArgument)))
+        self.assertRaises(InvalidArgument, WatchService, self.watch, steps)
 
     def test_no_item_is_delivered_again_before_a_start_marker(self):
         def restart_and_cancel(each):
@@ -153,6 +163,9 @@ class LeaderTests(OnAClock):
         self.assertEqual("again", self.result(self.lead_once_with(error)))
         self.assertEqual(["campaigning for the lock leader again: first"], self.notices)
 
+    def test_lead_outlasts_the_loss_of_its_functions_lease(self):
+        self.assertEqual("again", self.result(self.lead_once_with(LeaseLost("the lease was lost"))))
+
     def test_lead_hides_no_other_error_of_a_group(self):
         self.error(self.lead_once_with(ExceptionGroup("", [TimedOut(), KeyError()])), ExceptionGroup)
 
@@ -174,6 +187,16 @@ class LeaderTests(OnAClock):
 
         for function in steps, stream:
             self.assertIn("generator", str(self.error(self.store.lead("leader", function), InvalidArgument)))
+
+    def test_an_outage_is_reported_once_for_all_connections(self):
+        lock = self.result(self.store.lock("leader", 3).acquire())
+        self.store.watch().each(lambda change: None).addErrback(lambda failure: None)
+        self.advance()
+        self.server.disconnect(self.store)
+        self.store.get("key").addErrback(lambda failure: None)
+        self.advance(30)
+        self.assertFalse(lock.is_held)
+        self.assertEqual(1, sum(line.startswith("waiting for") for line in self.notices), self.notices)
 
     def test_a_registration_that_is_written_again_is_reported(self):
         registration = self.result(self.store.registration("workers/1", "up", 3).acquire())
@@ -202,7 +225,11 @@ def test_a_loss_cancels_only_the_block_and_does_so_until_it_ends(server, monkeyp
                     entered.set()
                     with pytest.raises(asyncio.CancelledError):
                         await asyncio.Event().wait()
-                    await asyncio.Event().wait()
+                    for _ in range(5):  # A library reports each cancellation as its own error, and is called again.
+                        with contextlib.suppress(asyncio.CancelledError):
+                            await asyncio.Event().wait()
+                        await asyncio.sleep(0.1)
+                    pytest.fail("no cancellation has found the block in its pause")
             return asyncio.current_task().cancelling()
 
         async with AsyncClient(server.address, notice=lambda line: None) as store:
@@ -215,3 +242,19 @@ def test_a_loss_cancels_only_the_block_and_does_so_until_it_ends(server, monkeyp
             return await holder
 
     assert asyncio.run(main()) == 0
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("method", ["watch", "pairs"])
+def test_a_backlog_leaves_the_event_loop_time_for_renewals(server, method):
+    async def main():
+        async with AsyncClient(server.address) as store:
+            await store.put_many({f"backlog/{number:03}": "" for number in range(100)})
+            items, turns = getattr(store, method)(prefix="backlog/"), []
+            for _ in range(100):
+                await anext(items)
+                asyncio.get_running_loop().call_soon(turns.append, None)
+                time.sleep(0.002)  # synchronous work
+            return len(turns)
+
+    assert asyncio.run(main()) > 90

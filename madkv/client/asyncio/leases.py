@@ -83,7 +83,8 @@ class AsyncioLease(AsyncLease):
             return
         if self._cancellations == 1 and self._ops is not None:
             self._ops.notice(still_running(self.shown))
-        seconds = REPEAT_SECONDS if self._cancellations else CLEANUP_SECONDS
+        # The repeated cancellations come in pairs; see `UserTask.cancel_repeatedly`.
+        seconds = (REPEAT_SECONDS, 0)[self._cancellations % 2] if self._cancellations else CLEANUP_SECONDS
         self._again = asyncio.get_running_loop().call_later(seconds, self._cancel)
         self._cancellations += 1
         self._task.cancel()

@@ -1,8 +1,8 @@
 """Tells whether a program's function has failed because of an outage, or by a fault of its own. No I/O."""
 
-from madkv.errors import LockLost, OutcomeUnknown, TimedOut
+from madkv.errors import LeaseLost, OutcomeUnknown, TimedOut
 
-OUTAGES = LockLost, OutcomeUnknown, TimedOut
+OUTAGES = LeaseLost, OutcomeUnknown, TimedOut
 
 
 def causes(error: BaseException) -> list[BaseException]:
