@@ -48,7 +48,7 @@ def test_the_leader_has_acted_on_the_last_value_of_every_key(tmp_path):
 
     def strike(action, victim):
         is_controller = victim == "controller"
-        chosen = int(Path(leader()[1].decode()).name) if is_controller else machines.leader_machine()
+        chosen = int(Path(leader()[1].decode()).name) if is_controller else machines.leader("s0")
         processes = [psutil.Process(controllers[chosen].pid)] if is_controller else machines.processes(chosen)
         if action == "pause":
             for process in processes:
@@ -85,7 +85,7 @@ def test_the_leader_has_acted_on_the_last_value_of_every_key(tmp_path):
         end = time.monotonic() + SECONDS
         while time.monotonic() < end:
             fault = rng.choice(["kill", "pause"]), rng.choice(["controller", "machine"])
-            wait_until(lambda: machines.survives(1) and machines.leader_machine(), poll_seconds=0.3)
+            wait_until(lambda: machines.survives(1) and machines.leader("s0"), poll_seconds=0.3)
             change_jobs(1)
             strike(*fault)
             faults[fault] += 1

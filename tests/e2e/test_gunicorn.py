@@ -110,7 +110,7 @@ def test_no_session_is_lost_and_no_limit_exceeded_while_leaders_are_killed(tmp_p
 
         for _ in range(KILLS):
             wait_for_progress()
-            while (leader := store.leader_machine()) is None:  # a busy host can cause an election
+            while (leader := store.leader("s0")) is None:  # a busy host can cause an election
                 wait_for_progress()
             store.kill(leader)
             wait_for_progress()

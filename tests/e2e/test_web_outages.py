@@ -121,7 +121,7 @@ def test_no_request_misses_when_the_leader_is_killed(tmp_path: Path) -> None:
     with Machines(tmp_path, 3) as store:
         store.grow(3)
         with loaded_sites(store, tmp_path, timeout=60) as sites:
-            while (leader := store.leader_machine()) is None:  # a busy host can cause an election
+            while (leader := store.leader("s0")) is None:  # a busy host can cause an election
                 wait_for_use(store, sites)
             store.kill(leader)
             wait_for_use(store, sites)

@@ -16,7 +16,6 @@ class NumberedMachines(Machines):
 
     def __init__(self, root: Path) -> None:
         super().__init__(root, 5)
-        self.addresses = self.shape.managers
 
     def __enter__(self) -> Self:
         return self

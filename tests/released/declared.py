@@ -97,16 +97,16 @@ def populate(machines: Machines, installed: Path) -> None:
     root.mkdir()
     for name in PROGRAMS:
         (root / f"{name}.secret").write_text(secrets.token_hex(32))
-    machines.start([0], installed, machines.managers, "--secure", *declarations(root))
+    machines.launch([0], installed, machines.managers, "--secure", *declarations(root))
     machines.wait_until_healthy()
     for name in PROGRAMS:
         enrol(installed, root / name, ["--secret-file", f"{root}/{name}.secret"])
     with client_with(root / "web"), gateway(installed, FIRST, root.parent / "gateway.log") as call:
         write_values(call, FLUSHED)
-    machines.stop(0)
+    machines.shut_down(0)
     for node in ("m.0", "s0.0"):
         subprocess.run([*released.python(installed, FLUSH), machines.directory(0) / node], cwd=ROOT, check=True)
-    machines.start([0], installed, *declarations(root))
+    machines.launch([0], installed, *declarations(root))
     machines.wait_until_healthy()
     run(installed, "revoke", "former", "--managers", FIRST)
     with client_with(root / "web"), gateway(installed, FIRST, root.parent / "gateway.log") as call:
@@ -129,7 +129,7 @@ def verify(root: Path) -> None:
     """Check that certificates and secrets still give exactly their rights, and that the gateway serves its data."""
     with Machines(root, [FIRST], tls=True) as machines:
         run(None, "check", machines.directory(0))
-        machines.start([0], None, *declarations(root))
+        machines.launch([0], None, *declarations(root))
         machines.wait_until_healthy()
         machines.wait_for_level(FLOOR)
         with client_with(root / "web"), gateway(None, FIRST, root / "gateway.log") as call:

@@ -42,11 +42,11 @@ def kill(commit: str, name: str, root: Path) -> None:
     count, tls = STORES[name]
     (marks := root / "marks").mkdir()
     with Machines(unpack(archive_of(commit, name), root), ADDRESSES[:count], tls) as machines:
-        machines.start(range(1, count), None)
+        machines.launch(range(1, count), None)
         words = [*dying.command(marks, "madkv"), "start", "--dir", str(machines.directory(0))]
         dying.start_until_all_are_reached(words, marks, "s0.0")
         run(None, "check", machines.directory(0))
-        machines.start([0], None)
+        machines.launch([0], None)
         verify(machines)
 
 
@@ -59,7 +59,7 @@ def fill(commit: str, name: str, root: Path) -> None:
             full_disk.mount(str(machines.directory(0)), "-o", "size=128m")
             unpack(archive_of(commit, name), scratch)
             if has_reserve:  # An archive lacks the preallocated space of its data files.
-                machines.start([0], released.shared(commit))
+                machines.launch([0], released.shared(commit))
                 machines.wait_until_healthy()
                 machines.kill(0)
             filler = machines.directory(0) / "lost+found"
@@ -74,7 +74,7 @@ def fill(commit: str, name: str, root: Path) -> None:
                 assert outcome != REFUSAL or first.wait() == 1
                 filler.unlink()
                 if outcome == REFUSAL:
-                    machines.start([0], None)
+                    machines.launch([0], None)
                 verify(machines)
 
 

@@ -53,7 +53,7 @@ def main() -> None:
     namespace.enter("MADKV_STORES_NAMESPACE", ["--net"], "ip link set lo up")
     if sys.argv[1:]:
         with Machines(Path(sys.argv[1]), ADDRESSES[:1], tls=False) as machines:
-            machines.start([0], None)
+            machines.launch([0], None)
             machines.wait_until_healthy()
             machines.wait_for_level(FLOOR)
             verify(machines.managers, machines.root)

@@ -86,13 +86,13 @@ def make(commit: str, scratch: Path) -> None:
     """Populate a store, flush it, populate it again, kill it, and archive it with all certificates and a backup."""
     installed = install_timeless(scratch / "released", commit)
     with Machines(scratch / "store", [FIRST], tls=True, partitions=2) as machines:
-        machines.start([0], installed, FIRST, "--secure", "--partitions", "2", "--splits", SPLIT)
+        machines.launch([0], installed, FIRST, "--secure", "--partitions", "2", "--splits", SPLIT)
         machines.wait_until_healthy()
         receipts = {FLUSHED: populate(machines, installed, "flushed")}
-        machines.stop(0)
+        machines.shut_down(0)
         for node in NODES:
             subprocess.run([*released.python(installed, FLUSH), machines.directory(0) / node], cwd=ROOT, check=True)
-        machines.start([0], installed)
+        machines.launch([0], installed)
         machines.wait_until_healthy()
         run(installed, "new-ca", "--managers", FIRST)
         receipts[LOGGED] = populate(machines, installed, "logged")
@@ -152,7 +152,7 @@ def verify(root: Path) -> None:
     with Machines(root, [FIRST], tls=True, partitions=2) as machines:
         run(None, "check", machines.directory(0))
         verify_owners(machines.directory(0) / "s0.0", receipts)
-        machines.start([0], None)
+        machines.launch([0], None)
         machines.wait_until_healthy()
         machines.wait_for_level(FLOOR)
         assert machines.status()["cluster"] == manifest["cluster"]

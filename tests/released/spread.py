@@ -94,7 +94,7 @@ def populate(machines: Machines, installed: Path, has_zones: bool) -> dict[str, 
     for node in machines.root.glob("kv*/[ms]*.[0-9]"):
         subprocess.run([*released.python(installed, FLUSH), node], cwd=ROOT, check=True)
     for number in range(len(ADDRESSES)):
-        machines.start([number], installed, *(["--zone", f"rack{number}"] if has_zones else []))
+        machines.launch([number], installed, *(["--zone", f"rack{number}"] if has_zones else []))
     machines.wait_until_healthy()
     if has_zones:
         wait_until(lambda: len(machines.status()["zones"]) == len(ADDRESSES), machines.status)
@@ -126,7 +126,7 @@ def verify(root: Path) -> None:
         for number in range(len(ADDRESSES)):
             done = madkv("check", machines.directory(number))
             assert done.returncode == 0, done
-        machines.start(range(len(ADDRESSES)), None)
+        machines.launch(range(len(ADDRESSES)), None)
         machines.wait_until_healthy()
         machines.wait_for_level(FLOOR)
         status = machines.status()

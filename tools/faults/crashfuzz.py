@@ -67,12 +67,12 @@ class CrashFuzz(Case):
         calls = self.options.clients * fuzz.calls_of(self.options)
         nemesis.report(f"servers will be killed after a quarter of {calls:,} calls")
         nemesis.wait_for_calls(calls // 4)
-        if isinstance(nodes, int) and cluster.shape.rf is None:
+        if isinstance(nodes, int) and not self.options.rf:
             nodes = [NodeId(partition, None) for partition in range(nodes)]
         elif isinstance(nodes, int):
             leader = nemesis.leader("s0")
             nemesis.report(f"{leader} leads group s0")
-            nodes = [leader, *(node for node in cluster.shape.nodes("s0") if node != leader)][:nodes]
+            nodes = [leader, *(node for node in cluster.members_of("s0") if node != leader)][:nodes]
 
         def start() -> None:
             nemesis.wait(DOWN_SECONDS)

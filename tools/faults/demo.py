@@ -8,8 +8,8 @@ from pathlib import Path
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls
 from tools.faults.nemesis import Nemesis
-from tools.harness.cluster import Cluster
 from tools.harness.machines import Machines
+from tools.harness.store import Store
 from tools.recipes import certificates
 
 SECONDS = 2.0
@@ -24,7 +24,7 @@ class Demo(Case):
     partitions, sizes = 1, ()
     prints_details = False
 
-    def cluster(self, root: Path) -> AbstractContextManager[Cluster]:
+    def cluster(self, root: Path) -> AbstractContextManager[Store]:
         """Return a cluster that starts with one machine."""
         return Machines(root, 3, certificates.tls_enabled(self.options))
 

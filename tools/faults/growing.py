@@ -13,8 +13,8 @@ from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls, Fault
 from tools.faults.nemesis import Nemesis
-from tools.harness.cluster import Cluster
 from tools.harness.machines import Machines
+from tools.harness.store import Store
 from tools.recipes import certificates
 
 MACHINES = 5
@@ -44,7 +44,7 @@ class Growing(Case):
         if not 0 <= options.seconds < math.inf:
             parser.error(f"seconds must be at least 0, not {options.seconds:g}")
 
-    def cluster(self, root: Path) -> AbstractContextManager[Cluster]:
+    def cluster(self, root: Path) -> AbstractContextManager[Store]:
         """Return a cluster that starts with one machine."""
         self.store = Machines(root, MACHINES, certificates.tls_enabled(self.options))
         return self.store
@@ -74,8 +74,8 @@ class Growing(Case):
         change("joined", store.machines[1:3], store.start, 1)
         while True:
             change("joined", [each for each in store.machines if not store.is_running(each)], store.start, 2)
-            nemesis.wait_until(lambda: store.leader_machine() is not None, "a leader")
-            leader = store.leader_machine() or store.machines[0]
+            nemesis.wait_until(lambda: store.leader("s0") is not None, "a leader")
+            leader = store.leader("s0") or store.machines[0]
             lost = [leader, rng.choice([machine for machine in store.machines if machine != leader])]
             change("killed, including the leader", lost, store.kill, 0)
             change("removed", lost, store.remove, 1)

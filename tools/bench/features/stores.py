@@ -41,9 +41,9 @@ def running_store(parent: Path, setup: Setup, is_etcd: bool) -> Iterator[Store]:
             yield Store(root, setup, etcd.client[-1], list(etcd.pids))
             return
         machines = stack.push(Machines(root, 3, setup.tls, setup.partitions))
-        peers = ",".join(map(machines.shape.address, machines.machines))
+        peers = ",".join(map(machines.address_of, machines.machines))
         splits = ["--partitions", "3", "--splits", "b,c"] if setup.partitions > 1 else []
         for machine in machines.machines:  # Like etcd's members, they found the store together.
-            machines.arguments[machine] = [machines.shape.address(machine), "--peers", peers, *splits]
+            machines.arguments[machine] = [machines.address_of(machine), "--peers", peers, *splits]
         machines.grow(3)
         yield Store(root, setup, peers, [process.pid for process in machines.processes()])
