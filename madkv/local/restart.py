@@ -11,14 +11,11 @@ from madkv.operate.admin import transfer_to
 from madkv.operate.admin_client import AdminClient
 
 Say = Callable[[str], object]
-Restarted = Callable[[NodeId, int, int], None]
-"""A callback that receives a restarted node, and the times in nanoseconds at which it stopped and caught up."""
 
 
 def restart_all(
     cluster: Cluster,
     say: Say,
-    restarted: Restarted = lambda node, began, ended: None,
     held: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> None:
     """Restart every node without failing any client call.
@@ -46,7 +43,6 @@ def restart_all(
             cluster.wait_until_caught_up(node)
             say(f"{node} restarted; it has caught up after {(time.monotonic_ns() - began_ns) / 1e9:.2f} s")
             done.append(node)
-            restarted(node, began_ns, time.monotonic_ns())
 
 
 def _transfer_leader(cluster: Cluster, to: NodeId) -> int:

@@ -1,6 +1,6 @@
 """Host faults under a real cluster: full, read-only and failing disks, paused leaders, and clock jumps.
 
-The tool runs once, and each test checks its output for one case.
+The tool runs once on machines, and once on separate nodes for the managers' disks. Each test checks one case's output.
 """
 
 import re
@@ -31,10 +31,8 @@ SECONDS_MAX = 1200
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(SECONDS_MAX)]
 
 
-@pytest.fixture(scope="module")
-def done(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.CompletedProcess[str]]:
-    directory = tmp_path_factory.mktemp("machine")
-    words = ["clients=3", "seconds=3", "time-bounds=report", "--just", just_script(directory, "pauses")]
+def run_tool(directory: Path, *options: str) -> Iterator[subprocess.CompletedProcess[str]]:
+    words = [*options, "clients=3", "seconds=3", "time-bounds=report", "--just", just_script(directory, "pauses")]
     yield subprocess.run(
         [sys.executable, "-m", "tools.faults.machine", *words],
         cwd=ROOT,
@@ -44,6 +42,16 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.Comple
         timeout=SECONDS_MAX,
     )
     assert nothing_is_left(directory)
+
+
+@pytest.fixture(scope="module")
+def done(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.CompletedProcess[str]]:
+    yield from run_tool(tmp_path_factory.mktemp("machine"))
+
+
+@pytest.fixture(scope="module")
+def done_on_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.CompletedProcess[str]]:
+    yield from run_tool(tmp_path_factory.mktemp("nodes"), "layout=nodes", "cases=full,readonly,sync")
 
 
 def case(done: subprocess.CompletedProcess[str], name: str) -> str:
@@ -57,14 +65,16 @@ def case(done: subprocess.CompletedProcess[str], name: str) -> str:
     return found[0]
 
 
-def test_all_responses_are_correct_and_every_node_recovers(done: subprocess.CompletedProcess[str]) -> None:
+@pytest.mark.parametrize("run", ["done", "done_on_nodes"])
+def test_all_responses_are_correct_and_every_node_recovers(request: pytest.FixtureRequest, run: str) -> None:
+    done = request.getfixturevalue(run)
     assert "for every key there is an order that explains all answers" in done.stdout, done.stdout + done.stderr
     assert done.returncode == 0, done.stdout
     assert done.stdout.splitlines()[-1] == "Machine faults result: PASSED"
 
 
 @pytest.mark.parametrize(
-    ("group", "one", "program"), [("s0", "replica", "madkv-server"), ("m", "manager", "madkv-manager")]
+    ("run", "one", "program"), [("done", "machine", "madkv start"), ("done_on_nodes", "manager", "madkv-manager")]
 )
 @pytest.mark.parametrize(
     ("name", "what", "line", "line_at_start"),
@@ -73,42 +83,49 @@ def test_all_responses_are_correct_and_every_node_recovers(done: subprocess.Comp
             "readonly",
             "disk read-only",
             "a commit failed: .*(Read-only file system|Input/output error)",
-            "cannot be created: Read-only file system",
+            r"(MACHINE\.new|cannot be created): Read-only file system",
         ),
-        ("sync", "syncs fail", "a commit failed: .*Input/output error", "a commit failed: .*Input/output error"),
+        (
+            "sync",
+            "syncs fail",
+            "a commit failed: .*Input/output error",
+            r"(kv\d|a commit failed): .*Input/output error",
+        ),
     ],
 )
 def test_a_node_exits_on_a_bad_disk_and_recovers_afterwards(
-    done: subprocess.CompletedProcess[str],
+    request: pytest.FixtureRequest,
     name: str,
     what: str,
     line: str,
     line_at_start: str,
-    group: str,
+    run: str,
     one: str,
     program: str,
 ) -> None:
     """Covers a follower and a leader, each also restarted on the bad disk, and a replica that the quorum needs."""
-    said = case(done, name)
-    ended = re.findall(rf"\] ({group}\.\d) exited with status 1 after [\d.]+ s: {program}: (.*)", said)
+    said = case(request.getfixturevalue(run), name)
+    ended = re.findall(rf"\] (m\.\d) exited with status 1 after [\d.]+ s: {program}: (.*)", said)
     assert len(ended) == 5
     for _, how in (ended[0], ended[2], ended[4]):
         assert re.search(line, how), how
     for _, how in (ended[1], ended[3]):
         assert re.search(line_at_start, how), how
     follower, leader, needed = (
-        re.search(rf"\] {what}, {one} \({role}\): ({group}\.\d)", said)
+        re.search(rf"\] {what}, {one} \({role}\): (m\.\d)", said)
         for role in ("follower", "leader", "required for quorum")
     )
     assert follower and leader and needed
     assert [node for node, _ in ended[:4]] == [follower[1]] * 2 + [leader[1]] * 2
     assert f"only {ended[4][0]} has the latest writes" in said
-    assert len(re.findall(rf"\] recovered after [\d.]+ s: {group}\.", said)) == 3
+    assert len(re.findall(r"\] recovered after [\d.]+ s: m\.", said)) == 3
 
 
-def test_nodes_outlive_a_full_disk(done: subprocess.CompletedProcess[str]) -> None:
-    said = case(done, "full")
-    assert re.findall(r"\] (\w+)\.\d has restarted on a full disk", said) == ["s0", "s0", "m", "m"]
+@pytest.mark.parametrize(("run", "one"), [("done", "machine"), ("done_on_nodes", "manager")])
+def test_nodes_outlive_a_full_disk(request: pytest.FixtureRequest, run: str, one: str) -> None:
+    said = case(request.getfixturevalue(run), "full")
+    hit = re.findall(rf"\] disk full, {one} \((?:follower|leader)\): (m\.\d)", said)
+    assert len(hit) == 2 and re.findall(r"\] (m\.\d) has restarted on a full disk", said) == hit
 
 
 @pytest.mark.parametrize(("machines", "value_bytes"), [(1, 100_000), (3, 1500)])
@@ -121,9 +138,9 @@ def test_a_store_recovers_from_full_disks(machines: int, value_bytes: int) -> No
 
 
 @pytest.mark.parametrize("name", ["readonly", "sync"])
-def test_managers_tolerate_one_bad_disk(done: subprocess.CompletedProcess[str], name: str) -> None:
+def test_managers_tolerate_one_bad_disk(done_on_nodes: subprocess.CompletedProcess[str], name: str) -> None:
     """A server can register a new disk with all three managers up, or with any one of them down."""
-    said = case(done, name).partition(", manager (follower): ")[2]
+    said = case(done_on_nodes, name).partition(", manager (follower): ")[2]
     told = re.findall(r"\] (?:m\.\d (exited)|(recovered) after|s1\.\d has (registered) on a new disk)", said)
     one = ["exited", "registered", "exited", "recovered"]
     assert ["".join(words) for words in told] == [*one, *one, "registered", "exited", "registered", "recovered"]
@@ -132,19 +149,19 @@ def test_managers_tolerate_one_bad_disk(done: subprocess.CompletedProcess[str], 
 def test_paused_leaders_are_replaced_and_the_cluster_recovers(done: subprocess.CompletedProcess[str]) -> None:
     """Requests sent during the pause are either refused or checked as part of the history."""
     said = case(done, "frozen")
-    found = re.search(r"\] 80 reads were sent .* (\d+) succeeded; rejected: (.*)", said)
-    assert found, said
-    assert int(found[1]) + sum(map(int, re.findall(r"(\d+) \w+", found[2]))) == 80
-    assert "new leaders: " in said and "] recovered after " in said
+    found = re.findall(r"\] 40 reads were sent .* (\d+) succeeded; rejected: (.*)", said)
+    assert len(found) == said.count("new leader: ") == said.count("] recovered after ") == 2, said
+    for succeeded, rejected in found:
+        assert int(succeeded) + sum(map(int, re.findall(r"(\d+) \w+", rejected))) == 40
 
 
 def test_clock_jumps_cause_no_election_and_do_not_prevent_failover(done: subprocess.CompletedProcess[str]) -> None:
     said = case(done, "clock")
     assert said.count("terms: none changed") >= 2
     assert re.search(
-        r"killed after the clock jumps: (s0\.\d)\n.*\] s0\.\d is the leader\n.*\] recovered after .* \1\n", said
+        r"killed after the clock jumps: (m\.\d)\n.*\] m\.\d is the leader\n.*\] recovered after .* \1\n", said
     )
-    assert re.search(r"the clocks of the leaders m\.\d, s0\.\d, s1\.\d: an hour back", said)
+    assert re.search(r"the clocks of the leaders m\.\d(, m\.\d){0,2}: an hour back", said)
 
 
 def test_reads_sent_to_a_paused_server_are_recorded_only_if_it_resumes() -> None:

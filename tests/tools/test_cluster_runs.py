@@ -55,12 +55,12 @@ def test_a_stale_read_is_detected_during_port_fuzzing(tmp_path: Path) -> None:
 
 
 def test_an_interrupted_run_stops_its_processes(tmp_path: Path) -> None:
-    """The signal arrives during a fault, while all nodes are down and the clients are waiting for them."""
-    command = [sys.executable, "-m", "tools.faults.killall", "rf=0", "--just", just_script(tmp_path, "nothing")]
+    """The signal arrives during a fault, while all machines are down and the clients are waiting for them."""
+    command = [sys.executable, "-m", "tools.faults.killall", "rf=1", "--just", just_script(tmp_path, "nothing")]
     tool = subprocess.Popen(command, cwd=ROOT, env=environment(tmp_path), stdout=subprocess.PIPE, text=True)
     assert tool.stdout
     for line in tool.stdout:
-        if "killed, all nodes" in line:
+        if "killed, all machines" in line:
             tool.send_signal(signal.SIGTERM)
             break
     rest, _ = tool.communicate(timeout=SECONDS_MAX)

@@ -8,7 +8,7 @@ from madkv.model.node_id import NodeId
 from madkv.model.topology import Topology
 from tools.common.options import check_cluster, whole
 from tools.course import fuzz
-from tools.faults.case import Case, run_case
+from tools.faults.case import NODES, Case, run_case
 from tools.faults.nemesis import Nemesis
 
 DOWN_SECONDS = 4.0
@@ -33,6 +33,7 @@ class CrashFuzz(Case):
     command = "crashfuzz"
     verdict = fuzz.VERDICT
     sizes = ()
+    layouts = (NODES,)
     is_reported = True
 
     @classmethod

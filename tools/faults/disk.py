@@ -34,7 +34,7 @@ def why_impossible() -> str | None:
         return "loop mounts require root"
     with tempfile.TemporaryDirectory(prefix="madkv-disk-") as scratch:
         image = Path(scratch, "image")
-        _create_image(image)
+        _create_image(image, DISK_BYTES)
         probe = 'mount -o loop "$0" "$1" && ls /sys/fs/ext4/*/trigger_fs_error'
         command = ["unshare", "--mount", "sh", "-c", probe, str(image), scratch]
         done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=False)
@@ -47,14 +47,14 @@ def enter() -> None:
 
 
 class SmallDisk:
-    """A file system of DISK_BYTES, backed by `image` and mounted at `directory`. Call `enter` first."""
+    """A file system of `size_bytes`, backed by `image` and mounted at `directory`. Call `enter` first."""
 
-    def __init__(self, image: Path, directory: Path) -> None:
+    def __init__(self, image: Path, directory: Path, size_bytes: int = DISK_BYTES) -> None:
         assert namespace.is_entered(MARK), "enter() first"
         self._image = image
         self.directory = directory
         directory.mkdir(parents=True)
-        _create_image(image)
+        _create_image(image, size_bytes)
         self._mount()
         (directory / "lost+found").rmdir()
 
@@ -94,9 +94,9 @@ class SmallDisk:
         _run("mount", "-o", "loop,errors=remount-ro", str(self._image), str(self.directory))
 
 
-def _create_image(image: Path) -> None:
+def _create_image(image: Path, size_bytes: int) -> None:
     with image.open("wb") as file:
-        file.truncate(DISK_BYTES)
+        file.truncate(size_bytes)
     _run("mkfs.ext4", "-q", "-m", "0", str(image))
 
 

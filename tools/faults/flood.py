@@ -49,14 +49,13 @@ class Flood(Case):
 
     @classmethod
     def check(cls, parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-        """Require Linux, and use as many managers as replicas."""
+        """Require Linux."""
         need_linux(parser.prog, "epoll")
-        options.managers = options.rf
 
     def act(self, nemesis: Nemesis) -> Iterator[None]:
         """Measure throughput before and during the flood."""
         yield
-        options, shape = self.options, nemesis.cluster.shape
+        options, store = self.options, nemesis.cluster
         leader, idle = nemesis.leader("s0"), idle_possible(options.idle)
         began_ns = time.monotonic_ns()
         nemesis.wait(min(options.seconds, BASELINE_SECONDS_MAX))
@@ -67,8 +66,8 @@ class Flood(Case):
         nemesis.report(f"opening {idle:,} idle connections{note} to the leader {leader}, then flooding it")
         output = nemesis.run_program(
             "tools.faults.flooding",
-            f"server={shape.address(leader)}",
-            f"p2p={','.join([*shape.server_p2ps, *shape.manager_p2ps])}",
+            f"server={store.address_of(leader)}",
+            f"machines={store.address}",
             f"idle={idle}",
             f"half={options.half}",
             f"seconds={options.seconds}",

@@ -1,6 +1,6 @@
 """The load generator of `flood`: idle and silent connections, large writes, unread responses and partial messages.
 
-    python -m tools.faults.flooding server=HOST:PORT p2p=HOST:PORT,… idle=N half=N seconds=N
+    python -m tools.faults.flooding server=HOST:PORT machines=HOST:PORT,… idle=N half=N seconds=N
 
 The flood starts once all idle connections are established. Afterwards, `Counts` is printed as JSON.
 """
@@ -58,7 +58,7 @@ class Counts:
 class Flooder:
     """Drives all connections from one epoll loop."""
 
-    def __init__(self, server: Address, p2p: list[Address], half: int) -> None:
+    def __init__(self, server: Address, machines: list[Address], half: int) -> None:
         self._server = server
         self._poll = select.epoll()
         self._by_fd: dict[int, tuple[socket.socket, Callable[[int], None]]] = {}
@@ -67,9 +67,9 @@ class Flooder:
         self._silent: dict[socket.socket, None] = {}
         self._tag = 0
         self.counts = Counts()
-        self._partial_boxes = [(server, _partial_box(BOX_BYTES_MAX))] * (half - half // 2)
-        peer_box = _partial_box(PEER_BOX_BYTES_MAX)
-        self._partial_boxes += [(p2p[number % len(p2p)], peer_box) for number in range(half // 2)]
+        self._partial_boxes = [(server, _partial_box(codec.PUT, BOX_BYTES_MAX))] * (half - half // 2)
+        peer_box = _partial_box(codec.PEER_HELLO, PEER_BOX_BYTES_MAX)  # The command routes it to the peer service.
+        self._partial_boxes += [(machines[number % len(machines)], peer_box) for number in range(half // 2)]
 
     def connect_idle(self, count: int) -> None:
         """Open connections that send only Hello. Raises OSError."""
@@ -216,9 +216,9 @@ class Flooder:
         self._retries.append((time.monotonic() + RETRY_SECONDS, retry))
 
 
-def _partial_box(bytes_max: int) -> bytes:
-    """Return a message near the port's size limit, without its last byte."""
-    return codec.request(1, codec.PUT, field(b"key", b"half") + blob(b"value", b"v" * (bytes_max - KIB)))[:-1]
+def _partial_box(command: bytes, bytes_max: int) -> bytes:
+    """Return a message near a size limit, without its last byte."""
+    return codec.request(1, command, field(b"key", b"half") + blob(b"value", b"v" * (bytes_max - KIB)))[:-1]
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -226,7 +226,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser = Parser(prog="flooding", description=__doc__)
     parser.add_argument("--server", type=parse_address, required=True, help="the server to flood")
     parser.add_argument(
-        "--p2p", type=parse_addresses, required=True, help="peer ports, which receive half of the partial messages"
+        "--machines",
+        type=parse_addresses,
+        required=True,
+        help="they receive half of the partial messages, as if from peers",
     )
     parser.add_argument("--idle", type=whole, required=True, help="idle connections")
     parser.add_argument("--half", type=whole, required=True, help="connections with a partial message")
@@ -234,7 +237,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     options = parser.parse_args(argv)
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    flooder = Flooder(options.server, options.p2p, options.half)
+    flooder = Flooder(options.server, options.machines, options.half)
     flooder.connect_idle(options.idle)
     flooder.run(options.seconds)
     print(json.dumps(attrs.asdict(flooder.counts)))

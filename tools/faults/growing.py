@@ -30,7 +30,7 @@ class Growing(Case):
 
     command = "./justw chaos::grow"
     verdict = "Growing result: {}"
-    partitions, rf, managers = 1, MACHINES, MACHINES
+    partitions, rf = 1, MACHINES
     sizes = ("clients",)
 
     @classmethod

@@ -5,7 +5,7 @@ import statistics
 from collections.abc import Iterator, Sequence
 
 from tools.common.transcript import Transcript
-from tools.faults.case import Case, at_least_one, run_case
+from tools.faults.case import NODES, Case, at_least_one, run_case
 from tools.faults.nemesis import Nemesis
 
 GROUP = "s0"
@@ -20,6 +20,7 @@ class LeaderKills(Case):
     verdict = "Leader kills result: {}"
     partitions, clients = 1, 2
     sizes = ("rf",)
+    layouts = (NODES,)
     replicas_min = 3
 
     @classmethod

@@ -1,6 +1,6 @@
-"""A cluster with injectable sync failures and wall-clock skew.
+"""Injects sync failures and wall-clock skew into a store.
 
-Each node preloads `faults.c`, which is controlled by files in `<root>/faults`. So do clients started within
+Each member preloads `faults.c`, which is controlled by files in `<root>/faults`. So do clients started within
 `for_clients`.
 """
 
@@ -12,33 +12,29 @@ from pathlib import Path
 
 from madkv.model.node_id import NodeId
 from tools.common import preload
-from tools.harness.cluster import Cluster
+from tools.harness.store import Store
 
 SOURCE = Path(__file__).with_name("faults.c")
 CLIENTS = "clients"
 _SECONDS = struct.Struct("=q")
 
 
-class FaultInjectingCluster(Cluster):
-    """A cluster whose nodes preload the fault-injection library once `enable_faults` has been called."""
+class FaultInjector:
+    """Controls the syncs and clocks of a store's members, once `enable` has been called."""
 
-    _library: Path | None = None
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._faults = store.root.absolute() / "faults"
+        self._library: Path | None = None
 
-    def enable_faults(self) -> None:
-        """Build the library, and preload it into all nodes that start from now on. Raises preload.NoCompiler."""
+    def enable(self) -> None:
+        """Build the library, and preload it into all members that start from now on. Raises preload.NoCompiler."""
         self._faults.mkdir(parents=True)
         self._library = preload.build(SOURCE, self._faults)
-        self.set_clocks([*map(str, self.shape.nodes()), CLIENTS], 0)
-
-    def program(self, node: NodeId) -> list[str]:
-        """Return the command that runs twistd with the preloaded library."""
-        if self._library is None:
-            return super().program(node)
-        return [
-            "env",
-            *(f"{name}={value}" for name, value in self._variables(str(node)).items()),
-            *super().program(node),
-        ]
+        self.set_clocks([*map(str, self._store.members), CLIENTS], 0)
+        for member in self._store.members:
+            variables = self._variables(str(member))
+            self._store.prefixes[member] = ["env", *(f"{name}={value}" for name, value in variables.items())]
 
     @contextmanager
     def for_clients(self) -> Iterator[None]:
@@ -52,7 +48,7 @@ class FaultInjectingCluster(Cluster):
             os.environ.update(before)
 
     def set_clocks(self, names: Iterable[str], seconds: int) -> None:
-        """Set the wall-clock offset of the named nodes, or of CLIENTS."""
+        """Set the wall-clock offset of the named members, or of CLIENTS."""
         for name in names:
             file = os.open(self._clock(name), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
@@ -62,16 +58,12 @@ class FaultInjectingCluster(Cluster):
                 os.close(file)
 
     def fail_syncs(self, node: NodeId) -> None:
-        """Make all disk syncs of a node fail."""
+        """Make all disk syncs of a member fail."""
         self._trigger(str(node)).touch()
 
     def restore_syncs(self, node: NodeId) -> None:
         """Undo `fail_syncs`."""
         self._trigger(str(node)).unlink()
-
-    @property
-    def _faults(self) -> Path:
-        return self.root.absolute() / "faults"
 
     def _clock(self, name: str) -> Path:
         return self._faults / f"{name}.clock"

@@ -9,7 +9,6 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterable, Sequence
 from itertools import cycle
-from pathlib import Path
 
 import attrs
 
@@ -17,7 +16,6 @@ from madkv.model.addresses import parse_address
 from madkv.model.node_id import NodeId
 from madkv.model.topology import Topology
 from tools.common import namespace
-from tools.harness.cluster import Cluster
 from tools.harness.service import ServiceError
 
 MARK = "MADKV_NETWORK"
@@ -123,18 +121,6 @@ def on_hosts(shape: Topology, host: Callable[[NodeId], str]) -> Topology:
         servers=moved(servers, shape.servers),
         server_p2ps=moved(servers, shape.server_p2ps),
     )
-
-
-class NetworkedCluster(Cluster):
-    """A cluster whose nodes run in the namespaces of a Network."""
-
-    def __init__(self, shape: Topology, root: Path, network: Network, tls: bool = False) -> None:
-        super().__init__(on_hosts(shape, network.host), root, tls)
-        self._network = network
-
-    def program(self, node: NodeId) -> list[str]:
-        """Return the command that runs twistd in the node's namespace."""
-        return [*self._network.command(node), *super().program(node)]
 
 
 def _ip(*words: str) -> None:
