@@ -48,7 +48,10 @@ def test_the_leader_has_acted_on_the_last_value_of_every_key(tmp_path):
 
     def strike(action, victim):
         is_controller = victim == "controller"
-        chosen = int(Path(leader()[1].decode()).name) if is_controller else machines.leader("s0")
+        if is_controller:
+            chosen = int(Path(leader()[1].decode()).name)
+        else:
+            chosen = machines.wait_for(lambda: machines.leader("s0"), "a leader")
         processes = [psutil.Process(controllers[chosen].pid)] if is_controller else machines.processes(chosen)
         if action == "pause":
             for process in processes:

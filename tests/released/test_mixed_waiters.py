@@ -96,7 +96,7 @@ def test_holders_never_overlap_and_new_waiters_are_served_in_order(tmp_path):
         kill(pids.index(int(holder[1])) if holder and int(holder[1]) in pids else 0)
 
     def kill_leader():
-        machine = machines.leader("s0") or machines.machines[0]
+        machine = machines.wait_for(lambda: machines.leader("s0"), "a leader")
         machines.kill(machine)
         machines.start(machine)
         machines.wait_until_serving()

@@ -74,8 +74,7 @@ class Growing(Case):
         change("joined", store.machines[1:3], store.start, 1)
         while True:
             change("joined", [each for each in store.machines if not store.is_running(each)], store.start, 2)
-            nemesis.wait_until(lambda: store.leader("s0") is not None, "a leader")
-            leader = store.leader("s0") or store.machines[0]
+            leader = nemesis.leader("s0")
             lost = [leader, rng.choice([machine for machine in store.machines if machine != leader])]
             change("killed, including the leader", lost, store.kill, 0)
             change("removed", lost, store.remove, 1)
