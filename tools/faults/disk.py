@@ -11,6 +11,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from madkv.storage.directory.directory import sync_directory
 from tools.common import namespace
 from tools.harness.service import ServiceError
 
@@ -76,6 +77,7 @@ class SmallDisk:
     def empty(self) -> None:
         """Undo `fill`."""
         (self.directory / BALLAST).unlink()
+        sync_directory(self.directory)  # Otherwise a `trigger_error` and `repair` soon after would bring the file back.
 
     def trigger_error(self) -> None:
         """Trigger a file system error, after which the kernel rejects all writes, even to open files."""
