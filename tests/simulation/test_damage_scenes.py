@@ -16,7 +16,7 @@ from madkv.server.balancer import STEADY_SECONDS
 from madkv.state.operations import Rebuild
 from madkv.storage.directory.directory import DATA_FILE, new_disk_id
 from tests.simulation.scenes import PAIRS, Store
-from tools.sim.machines.damage import NOTICED, REBUILD_SYNCS_MAX, WATCH_SECONDS, SpreadDamageSimulation
+from tools.sim.machines.damage import NOTICED, WATCH_SECONDS, SpreadDamageSimulation
 from tools.sim.machines.damage_checks import Case
 from tools.sim.machines.hosts import Host
 from tools.sim.machines.simulation import TUNINGS
@@ -24,6 +24,9 @@ from tools.sim.machines.storage import Flaw
 from tools.sim.reactor import ProcessExited
 
 pytestmark = pytest.mark.slow
+
+REBUILD_SYNCS_MAX = 18
+"""More than the number of syncs from a finding to the end of its rebuild."""
 
 
 class DamagedStore(Store, SpreadDamageSimulation):
@@ -175,7 +178,7 @@ def test_a_rebuild_survives_a_crash_at_each_sync(store: DamagedStore, group: str
         assert process is not None
         process.crash_at_sync = sync
         store.heal(store.damage(group, 1))
-    assert process.running, "a rebuild has more syncs than the simulation expects"
+    assert process.running, "a rebuild has more syncs than this test tries"
 
 
 @pytest.mark.gate

@@ -1,6 +1,6 @@
 """The base class of simulated callers, which issue sequential calls in bursts."""
 
-from tools.sim.world import World
+from tools.sim.world import ScheduledCall, World
 
 REST_SECONDS_MAX = 1.5
 
@@ -16,6 +16,7 @@ class CallLoop:
         self.number = number
         self._values = 0
         self._is_idle = True
+        self._pause: ScheduledCall | None = None
         self.done = 0
         self.wanted = 0
         """Total number of calls to issue."""
@@ -30,6 +31,12 @@ class CallLoop:
         if self._is_idle and not self.is_done:
             self._is_idle = False
             self._begin_call()
+
+    def hurry(self) -> None:
+        """End the pause before the next call, if the loop is in one."""
+        if self._pause is not None and self._pause.active():
+            self._pause.cancel()
+            self._next_call()
 
     def _begin_call(self) -> None:
         """Start the next call."""
@@ -46,4 +53,4 @@ class CallLoop:
         self.done += calls
         rng = self._world.rng
         rest = REST_SECONDS_MAX if rng.random() < self.rest_chance else 0.01
-        self._world.later(rng.uniform(0, rest), self._next_call)
+        self._pause = self._world.later(rng.uniform(0, rest), self._next_call)

@@ -8,9 +8,11 @@ processes exits, when one side aborts it, or when the other side no longer recog
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import combinations
 from typing import Any
 
 from twisted.internet.address import IPv4Address
+from twisted.internet.defer import Deferred
 from twisted.internet.error import (
     ConnectionAborted,
     ConnectionDone,
@@ -20,6 +22,7 @@ from twisted.internet.error import (
     UserError,
 )
 from twisted.internet.interfaces import IReactorPluggableNameResolver, IReactorTCP, IReactorTime, ITransport
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -29,6 +32,7 @@ from tools.sim.world import LocalClock, ScheduledCall, World
 RESEND_SECONDS_MIN = 0.2
 RESEND_SECONDS_MAX = 1.6
 DELAY_SECONDS_MIN = 0.0001
+LAGS_SECONDS = 0.01, 0.05, 0.2
 
 
 class ProcessExited(BaseException):
@@ -51,6 +55,8 @@ class Internet:
         self.delay_max = 0.003
         self.distance: dict[str, float] = {}
         """Per host: seconds added to the latency of the data that it sends or receives."""
+        self.lags: dict[frozenset[str], float] = {}
+        """The same per pair of hosts."""
         self.connections: dict[Transport, None] = {}
         """The client sides of open connections, in order of creation."""
         self.accepted: Callable[[Transport], None] = lambda transport: None
@@ -68,6 +74,18 @@ class Internet:
             and frozenset((one, other)) not in self.cut
             and not (self.loss and self.world.rng.random() < self.loss)
         )
+
+    def slow_down(self, hosts: Iterable[str]) -> None:
+        """Give a third of the links between these hosts a longer delay, so that messages overtake each other."""
+        rng = self.world.rng
+        self.lags = {
+            frozenset(pair): rng.choice(LAGS_SECONDS) for pair in combinations(hosts, 2) if rng.random() < 1 / 3
+        }
+
+    def latency(self, one: str, other: str) -> float:
+        """Return the seconds that data takes from one host to another."""
+        distance = self.distance.get(one, 0.0) + self.distance.get(other, 0.0)
+        return self.delay() + distance + (self.lags.get(frozenset((one, other)), 0.0) if self.lags else 0.0)
 
     def break_connections(self, host: str) -> None:
         """Reset all connections of a host, like a firewall or proxy that has lost its state."""
@@ -154,6 +172,10 @@ class Reactor:
     def callInThread(self, work: Callable[..., None], *arguments: Any) -> None:
         """Run blocking work, which takes no simulated time."""
         self.callLater(0, work, *arguments)
+
+    def in_thread(self, work: Callable[..., Any], *arguments: Any) -> Deferred[Any]:
+        """Stand in for `deferToThread`. The work begins after a short delay."""
+        return deferLater(self, self.internet.delay(), work, *arguments)
 
     def getDelayedCalls(self) -> list[Any]:
         """Return an empty list. The daemons only check that nothing is scheduled before they replace the clock."""
@@ -384,8 +406,7 @@ class Transport:
         if not self._is_transmitting and self._sent:
             self._is_transmitting = True
             internet = self._internet
-            distance = internet.distance.get(self._here.host, 0.0) + internet.distance.get(self._there.host, 0.0)
-            internet.world.later(internet.delay() + distance, self._arrive)
+            internet.world.later(internet.latency(self._here.host, self._there.host), self._arrive)
 
     def _arrive(self) -> None:
         self._is_transmitting = False

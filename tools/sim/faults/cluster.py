@@ -89,6 +89,7 @@ class Nemesis:
         rng = self.world.rng
         if not self.is_quiet:
             faults = {self._strike_in_a_call: 10, self._kill_a_client: 1, self._cut_hosts: 2, self._take_group_down: 1}
+            faults |= {self._slow_links: 3}
             self._mix.choose(faults, {self._strike_a_group: 20})()  # The groups' own mixes include the repairs.
         self.world.later(rng.choice((0.05, 0.2, 0.6, 1.5)), self._next_fault)
 
@@ -154,6 +155,10 @@ class Nemesis:
         self.record_fault("hosts cut", f"{len(cut)} pairs")
         self.internet.cut |= {frozenset(pair) for pair in cut}
 
+    def _slow_links(self) -> None:
+        self.internet.slow_down(self.hosts)
+        self.record_fault("slow links", f"{len(self.internet.lags)} pairs")
+
     def _take_group_down(self) -> None:
         """Crash one partition, all managers, or both, and heal everything else.
 
@@ -200,7 +205,7 @@ class Nemesis:
 
         # Skip groups that own no keys because they never bootstrapped, and groups that are replacing a disk.
         healthy = {each.group.partition for each in alive if each.wiped is None and each.group.owned}
-        for client in self.clients:
+        for client in [each for each in self.clients if each.timeout is None]:
             for key in client.keys:
                 # Only the managers can give a client a server's new address.
                 if client.has_map and client.partition_of(key) in healthy and client.knows(self.partitions):
