@@ -2,6 +2,7 @@
 
 from tools.mutations.mutation import ByTitle
 
+ABORT = "_resolve(calls, RESOLVE_ABORT, transaction, participants)"
 MUTATIONS: ByTitle = {
     "a bug that another store has had": [
         (
@@ -48,6 +49,34 @@ MUTATIONS: ByTitle = {
             "a configuration survives the snapshot that discards its entry",
             "raft/following.py",
             [(" if at > last_index] if self._keeps_suffix else []", " if at > last_index]")],
+        ),
+        (
+            "a cancelled transaction aborts after its commit was sent",
+            "client/coordination/two_phase.py",
+            [("calls.give_up(commit)\n", f"calls.give_up(commit)\n        {ABORT}\n")],
+        ),
+        (
+            "a lock's waiter waits for later tickets",
+            "client/coordination/locks.py",
+            [("WaitingQueue(name, ticket, ticket, ", "WaitingQueue(name, last, ticket, ")],
+        ),
+    ],
+}
+REBUILDS: ByTitle = {
+    "a bug that another store has had": [
+        (
+            "a rebuild is not resumed after a crash",
+            "node/healer.py",
+            [(' or (record.found if record is not None and self.is_replacing else ""):', ":")],
+        ),
+    ],
+}
+SPLITS: ByTitle = {
+    "a bug that another store has had": [
+        (
+            "a split forgets the deletions during its copy",
+            "server/split/split_copy.py",
+            [("if start <= key and (end is None", "if value is not None and start <= key and (end is None")],
         ),
     ],
 }
