@@ -729,7 +729,7 @@ def test_clones_of_a_process_image_act_as_separate_clients(
     server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A restored image can detect that it is a copy only from its idle connection being closed."""
-    for module in (blocking.client, process_state):
+    for module in (blocking.base, process_state):
         monkeypatch.setattr(module, "process_mark", lambda: (1, 0))
     monkeypatch.setattr(event_loop.Loop, "process_mark", lambda _: (1, 0))
     with BlockingClient(proxy.address) as client:

@@ -1,6 +1,5 @@
 """What the blocking client's public methods rest on: its pool of connections, and its background thread."""
 
-import logging
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from functools import partial
@@ -46,6 +45,8 @@ class BlockingBase(BaseClient):
     _own = ("_process_state",)
     _tls_holder = "_connect"
 
+    _default_notice: Callable[[str], object]
+
     def __init__(
         self,
         server: str | Address | Iterable[str | Address] | None = None,
@@ -57,7 +58,7 @@ class BlockingBase(BaseClient):
         timeout: float | timedelta | None = None,
     ) -> None:
         """Raises InvalidArgument for an invalid address or timeout, or unusable TLS files."""
-        super().__init__(server, managers, notice or _log)
+        super().__init__(server, managers, notice or self._default_notice)
         self._load_tls_files(tls or default_tls_files(self._server, self._managers))
         self._abandon_fd = abandon_fd
         self._timeout = check_timeout(timeout)
@@ -183,7 +184,3 @@ def _notify(notice: Callable[[str], object], line: str) -> None:
     """Call `notice`. A returned coroutine runs in a new thread, as this thread may already have an event loop."""
     if isinstance(work := notice(line), CoroutineType):
         call_in_thread(lambda: work, "madkv notice")
-
-
-def _log(text: str) -> None:
-    logging.getLogger("madkv").warning(text)
