@@ -129,7 +129,7 @@ def test_no_choice_of_leaders_is_more_even_than_the_first_choices() -> None:
         assert shares(each[0] for each in ranked) == min(map(shares, product(*voters))), voters
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_leaders_spread_within_two_minutes_of_a_rolling_restart_and_stay(create: Create) -> None:
     store = create(3, 3)
     for host in store.hosts:
@@ -177,7 +177,7 @@ def test_the_second_choice_leads_if_the_first_has_a_full_disk(create: Create) ->
     assert store.leaders() == store.hosts[::2]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_the_operators_choice_stays_for_ten_minutes(create: Create) -> None:
     store = create(3, 2)
     for _ in range(2):  # as `madkv transfer-leader` does
