@@ -5,8 +5,9 @@ from collections.abc import Callable
 
 from madkv.client.core.sync import sleep
 from madkv.client.twisted.client import TwistedClient
-from madkv.errors import MadKVError
+from madkv.errors import MadKVError, TimedOut
 from madkv.model.ranges import KeyRange
+from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX
 from madkv.operate.backups.backup_file import Record
 from madkv.operate.backups.consistent_read import read_once
 from madkv.operate.backups.remote_view import MOVED, ReadViewLost
@@ -23,7 +24,7 @@ async def back_up(world: World, new_client: Callable[[], TwistedClient]) -> dict
             pairs = await _attempt(world, client)
         except MadKVError as error:
             lacks_right = "is for operators" in str(error)  # until a partition has its first table of rights
-            if not (isinstance(error, ReadViewLost) or str(error) == MOVED or lacks_right):
+            if not (isinstance(error, (ReadViewLost, TimedOut)) or str(error) == MOVED or lacks_right):
                 raise
             world.counts["backup: begun again"] += 1
             await sleep(client._driver, 0.5)
@@ -37,6 +38,7 @@ async def _attempt(world: World, client: TwistedClient) -> dict[bytes, bytes]:
     records: list[Record] = []
     async with client:
         calls = client._calls
+        calls.wait_timeout = LEADERLESS_SECONDS_MAX  # as in `AdminClient.run`
         await calls.ensure_map()
         await read_once(calls, lambda _, page: records.extend(page), KeyRange())
         world.counts["backup: waited for a moment"] += next(calls.turns) > 2  # Each attempt draws a number.
