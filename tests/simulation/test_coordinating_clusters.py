@@ -1,5 +1,6 @@
 """Cross-partition transfers on simulated clusters, while clients and servers are killed."""
 
+import re
 import subprocess
 import sys
 
@@ -32,4 +33,5 @@ def test_money_neither_appears_nor_disappears() -> None:
 def test_a_mutation_is_caught(mutation: str) -> None:
     done = simulate(str(RARE_SEEDS.get(mutation, 100)), "100", mutation)
     assert done.returncode == 1
-    assert "FAILED: AssertionError: " in done.stdout and "TypeError" not in done.stdout, done.stdout + done.stderr
+    is_violation = re.search("FAILED: (AssertionError|RuleViolation): ", done.stdout)
+    assert is_violation and "TypeError" not in done.stdout, done.stdout + done.stderr
