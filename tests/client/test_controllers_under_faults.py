@@ -44,7 +44,7 @@ def test_the_leader_has_acted_on_the_last_value_of_every_key(tmp_path):
             store.put(f"jobs/{number}", "new")
             store.put(f"jobs/{rng.randint(max(0, number - 20), number)}", str(number))
             store.delete(f"jobs/{number - 100}")
-            time.sleep(0.1)
+            time.sleep(0.1)  # paces the jobs
 
     def strike(action, victim):
         is_controller = victim == "controller"
