@@ -32,6 +32,12 @@ class CallLoop:
             self._is_idle = False
             self._begin_call()
 
+    def call_once(self) -> None:
+        """Issue one further call, now."""
+        self.wanted += 1
+        self.hurry()
+        self.resume()
+
     def hurry(self) -> None:
         """End the pause before the next call, if the loop is in one."""
         if self._pause is not None and self._pause.active():

@@ -2,6 +2,9 @@
 
 Python orders a set of bytes or strings by their hashes, which differ between processes. A state machine that lets this
 order reach an outcome or a row makes real replicas disagree. Simulated ones share a process, and so never would.
+
+Each process also checks that a restart would lose nothing. Few simulated crashes meet a state that lasts for only a few
+entries, such as a prepared transaction.
 """
 
 import os
@@ -27,6 +30,7 @@ from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
 from tools.sim.invariants import Log
 from tools.sim.rules.rule import Rule, RuleViolation
+from tools.sim.states import decoded_state_of
 
 HASH_SEEDS = 1, 2
 TABLES_EVERY = 16
@@ -81,6 +85,7 @@ def _results(payloads: Payloads, first_ownership: Ownership | None) -> Iterator[
     """Yield a checksum for each entry: of its outcome, of what watchers see, and every so often of the tables."""
     results: list[object] = []
     pairs = MemoryStore()
+    rows: dict[bytes, bytes | None] = {}
     fsm: Any = ClusterFSM()
     if first_ownership is not None:
         limits = {
@@ -91,9 +96,19 @@ def _results(payloads: Payloads, first_ownership: Ownership | None) -> Iterator[
     for index, payload in enumerate(payloads, 1):
         results.append(fsm.skip(index) if payload is None else fsm.apply(index, *decode(payload)))
         if _has_tables(index, payloads):
-            results += sorted(fsm.take_changes().items()), [*pairs.pairs()], [*pairs.index.pairs()]
+            rows |= (changed := fsm.take_changes())
+            results += sorted(changed.items()), [*pairs.pairs()], [*pairs.index.pairs()]
+            if first_ownership is not None:
+                _check_restart(fsm, StateMachine(pairs, first_ownership, limits), rows)
         yield crc32(repr(results).encode())
         results.clear()
+
+
+def _check_restart(fsm: StateMachine, restarted: StateMachine, rows: dict[bytes, bytes | None]) -> None:
+    stored = [(key, row) for key, row in sorted(rows.items()) if row is not None]
+    restarted.restore(restarted.decode_rows(stored), fsm.last_applied)
+    for saved, part in zip(decoded_state_of(fsm), decoded_state_of(restarted), strict=True):
+        assert part == saved, f"a restart after entry {fsm.last_applied} would turn {saved} into {part}"
 
 
 def main() -> None:

@@ -31,7 +31,8 @@ class Impatience:
         self._world = world
         self.chance = 0.0
         """The share of calls that it cancels, unless they finish first."""
-        self._counts: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()
+        """The events and steps so far."""
         self._due: dict[tuple[str, int], list[tuple[Deferred[Any], TwistedClient]]] = {}
 
     def limit(self, call: Deferred[Any], client: TwistedClient) -> bool:
@@ -40,13 +41,13 @@ class Impatience:
         if not self.chance or rng.random() >= self.chance:
             return False
         unit, count_max = rng.choice(COUNTDOWNS_MAX)
-        self._due.setdefault((unit, self._counts[unit] + rng.randint(1, count_max)), []).append((call, client))
+        self._due.setdefault((unit, self.counts[unit] + rng.randint(1, count_max)), []).append((call, client))
         return True
 
     def count(self, unit: str, reactor: Reactor) -> None:
         """Count an event or a step, and cancel the calls that are due right after it."""
-        self._counts[unit] += 1
-        for call, client in self._due.pop((unit, self._counts[unit]), ()):
+        self.counts[unit] += 1
+        for call, client in self._due.pop((unit, self.counts[unit]), ()):
             reactor.callLater(0, self._cancel, call, client)
 
     def forget(self) -> None:

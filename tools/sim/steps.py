@@ -5,10 +5,12 @@ of a new protocol are aimed at without any change here.
 """
 
 from collections.abc import Iterable
+from typing import Any
 
 from madkv.errors import MadKVError
 from madkv.state.operations import CloseSession, OpenSession, Operation, Result, Tick, WriteBatch
-from madkv.wire.writes import KEY, KINDS
+from madkv.wire.transactions import decode_number
+from madkv.wire.writes import GRANT, KEY, KINDS, RENEW
 from tools.sim.call_loop import CallLoop
 from tools.sim.world import World
 
@@ -24,14 +26,29 @@ def note_steps(world: World, operation: Operation, result: Result) -> None:
     if isinstance(operation, WriteBatch):
         kinds = [KINDS[kind] for writes in operation for kind, *_ in writes.writes]
         steps = [kind.name for kind in kinds if kind.scope != KEY]
+        _note_renewals(world, operation, result)
     elif isinstance(operation, (Tick, OpenSession, CloseSession)) or isinstance(result, MadKVError):
         steps = []
     else:
         steps = [type(operation).__name__]
     for step in steps:
-        world.counts[f"step: {step}"] += 1
-        for listener in world.on_step:
-            world.later(0, listener, step)
+        note_step(world, step)
+
+
+def note_step(world: World, step: str) -> None:
+    """Count a step, and report it to `world.on_step`."""
+    world.counts[f"step: {step}"] += 1
+    for listener in world.on_step:
+        world.later(0, listener, step)
+
+
+def _note_renewals(world: World, batch: WriteBatch, outcomes: Any) -> None:
+    writes = [write for each in batch for write in each.writes]
+    for (kind, _, _, value), outcome in zip(writes, outcomes, strict=True):
+        if kind == GRANT and isinstance(outcome, bytes):
+            world.renewed[decode_number(outcome)] = world.now
+        elif kind == RENEW and outcome is True:
+            world.renewed[decode_number(value)] = world.now
 
 
 def aim_calls(world: World, loops: Iterable[CallLoop]) -> None:

@@ -3,6 +3,7 @@
 from tools.mutations.mutation import ByTitle
 
 ABORT = "_resolve(calls, RESOLVE_ABORT, transaction, participants)"
+EXTEND = "self._extend(self._first_grant(), ops.now(), ops)"
 MUTATIONS: ByTitle = {
     "a bug that another store has had": [
         (
@@ -59,6 +60,31 @@ MUTATIONS: ByTitle = {
             "a lock's waiter waits for later tickets",
             "client/coordination/locks.py",
             [("WaitingQueue(name, ticket, ticket, ", "WaitingQueue(name, last, ticket, ")],
+        ),
+        (
+            "a restart forgets a configuration that is not committed",
+            "raft/state.py",
+            [("= list(configurations)", "= [each for each in configurations if each[0] <= self.commit_index]")],
+        ),
+        (
+            "a backup ignores the transactions that are prepared after its views have opened",
+            "operate/backups/remote_view.py",
+            [("    def _reading(", "    _validated_keys = ()\n\n    def _reading(")],
+        ),
+        (
+            "a participant that only reads is not stored",
+            "state/prepared.py",
+            [('self._change(b"p" + txn.', 'txn.changes and self._change(b"p" + txn.')],
+        ),
+        (
+            "taking a lock counts as a renewal",
+            "client/coordination/locks.py",
+            [("await self._ensure_valid(self._first_grant(), ops)", f"not {EXTEND}")],
+        ),
+        (
+            "a watch skips the changes beyond those that one response scans",
+            "server/watches.py",
+            [("if found or scanned is not None:", "if found:")],
         ),
     ],
 }

@@ -14,6 +14,7 @@ from tools.sim.operator import Operator
 
 DISRUPTED_BOOTSTRAP_CHANCE = 0.25
 CRASH_BEFORE_OWNERSHIP_CHANCE = 0.2
+CLIENT_CUT_CHANCE = 0.2
 STRIKE_SECONDS_MAX = 0.012
 """Maximum delay between the start of a call and a fault injected into the leader that serves it."""
 QUIET_SECONDS = 8.0
@@ -128,15 +129,23 @@ class Nemesis:
         self.world.rng.choice(self.faults).strike()
 
     def _strike_in_a_call(self) -> None:
-        """Inject a fault into the leader that serves the next call."""
+        """Inject a fault into the leader that serves the next call, or cut its client off."""
         self._waits_for_call = True
 
     def calling(self, client: ClientHost, key: bytes) -> None:
         """Schedule a fault during the call that a client is about to make, if one is due."""
         if self._waits_for_call and not self.is_calm and client.has_map:
             self._waits_for_call = False
-            partition = client.partition_of(key)
-            self.world.later(self.world.rng.uniform(0, STRIKE_SECONDS_MAX), self.strike_leader, partition)
+            delay = self.world.rng.uniform(0, STRIKE_SECONDS_MAX)
+            if self.world.rng.random() < CLIENT_CUT_CHANCE:
+                self.world.later(delay, self._cut_client_off, client)
+            else:
+                self.world.later(delay, self.strike_leader, client.partition_of(key))
+
+    def _cut_client_off(self, client: ClientHost) -> None:
+        if not self.is_calm:
+            self.record_fault("client cut off in a call", client.host)
+            self.internet.cut |= {frozenset((client.host, other)) for other in self.hosts}
 
     def strike_leader(self, partition: int) -> None:
         """Inject a fault into a partition's leader, unless fault injection is suspended."""
