@@ -17,7 +17,7 @@ LAG_SECONDS = 0.02
 LAG_CHANCES = 0.1, 0.6
 """Of other links, and of those of the first caller. The second can then overtake it."""
 EVENTS_MAX = 14
-"""The second call begins after at most this many events in the first one's process. A backup opens its views by then."""
+"""The second call begins after at most this many events in the first one's process: enough for a backup to open."""
 LOSS_CHANCE = 0.5
 MUST_HAPPEN = "races: one-way message lost", "races: run"
 
