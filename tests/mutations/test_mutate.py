@@ -15,6 +15,7 @@ from tools.mutations.mutation import ROOT, CheckError, Mutation, MutationSuite, 
 
 BASES = {
     "core.py": (ROOT / "madkv/raft/state.py",),
+    "client/coordination/locks.py": (ROOT / "madkv/client/coordination/leases.py",),
     "durable.py": (ROOT / "madkv/storage/state.py", ROOT / "madkv/storage/index.py"),
 }
 """Files that define the base classes of each file's classes."""

@@ -28,6 +28,14 @@ from tools.harness import released
 pytestmark = pytest.mark.gate
 
 EXPIRING = {b"expiring": b"1", b"expiring-counter": b"3"}
+BETWEEN = released.TENTH, released.ELEVENTH, released.TWELFTH, released.THIRTEENTH
+"""These releases have the same format level as the ones before and after them."""
+
+
+def case(commit: str, *name: str):
+    """Leave a store to the deep part if the gate starts others of its level with all of its features."""
+    is_covered = commit in BETWEEN or name in [("three",), ("one-tls",)]
+    return pytest.param(commit, *name, marks=[pytest.mark.slow] * is_covered)
 
 
 @pytest.mark.parametrize(("commit", "name"), ARCHIVED)
@@ -39,7 +47,7 @@ def test_madkv_check_finds_no_damage(commit: str, name: str, tmp_path: Path) -> 
         assert [node["node"] for node in json.loads(done.stdout)["nodes"]] == [f"m.{number}", f"s0.{number}"]
 
 
-@pytest.mark.parametrize(("commit", "name"), ARCHIVED)
+@pytest.mark.parametrize(("commit", "name"), [case(*each) for each in ARCHIVED])
 def test_every_machine_serves_all_pairs_sessions_locks_and_leases(commit: str, name: str, tmp_path: Path) -> None:
     need("network namespaces")
     command = [sys.executable, "-m", "tests.released.stores", unpack(archive_of(commit, name), tmp_path)]
@@ -94,7 +102,7 @@ def test_the_gateway_serves_the_values_of_a_restored_backup(tmp_path: Path) -> N
             declared.verify_values(call, FLUSHED, LOGGED)
 
 
-@pytest.mark.parametrize("commit", spread.ARCHIVES)
+@pytest.mark.parametrize("commit", [case(each) for each in spread.ARCHIVES])
 def test_a_spread_store_keeps_its_placement_and_serves_the_keys_that_moved(commit: str, tmp_path: Path) -> None:
     need("network namespaces")
     command = [sys.executable, "-m", spread.__name__, unpack(spread.ARCHIVES[commit], tmp_path)]
