@@ -76,7 +76,7 @@ def _watch(commands: Commands) -> None:
     command = add_command(
         commands,
         "watch",
-        "shell.prompt:watch prefix server managers",
+        "shell.watch:watch prefix server managers after json",
         "print all pairs, and then each change as it happens",
         "Each line is PUT KEY VALUE or DELETE KEY, with escapes as in `madkv shell`. A word that is empty, or has a "
         "space or a quote, is in double quotes. A START line invalidates all earlier lines and is followed by all "
@@ -84,6 +84,12 @@ def _watch(commands: Commands) -> None:
         "1 stdout was closed; 2 an error occurred; 130 interrupted by Ctrl-C",
     )
     command.add_argument("prefix", nargs="?", default="", metavar="PREFIX", help="only keys with this prefix")
+    command.add_argument(
+        "--json", action="store_true", help="print JSON Lines with each change's type, key, value, version and position"
+    )
+    command.add_argument(
+        "--after", metavar="POSITION", help="go on after the change with this position, which --json has printed"
+    )
     add_store(command)
 
 

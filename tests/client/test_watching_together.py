@@ -8,7 +8,7 @@ import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred
 
-from madkv.client.coordination.watches import START
+from madkv.client.coordination.watches import Change
 from tests.client.any_client import KEYS, Watcher
 from tests.client.cluster_in_process import FACES, MANY, THREE, ClientOf, Cluster, network
 from tests.waiting import wait_in_reactor
@@ -118,6 +118,6 @@ async def test_changes_after_the_start_are_reported(face: str) -> None:
 async def test_a_watch_of_an_empty_range_still_reports_its_start(face: str) -> None:
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         watcher = Watcher(store).together()
-        assert await watcher.next() == [START]
+        assert await watcher.next() == [Change(None, None)]
         await store.put(b"a", b"1")
         assert await watcher.next() == [(b"a", b"1")]

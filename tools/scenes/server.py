@@ -7,7 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
-from madkv.client.coordination.watches import GroupWatch
+from madkv.client.coordination.group_watch import GroupWatch, Progress
 from madkv.limits import CHANGE_OVERHEAD_BYTES
 from madkv.raft.configuration import Member
 from madkv.server.backups import Backups
@@ -102,7 +102,7 @@ def watch_begins(sandbox: Sandbox) -> None:
 def pairs_are_read(sandbox: Sandbox) -> None:
     """A client starts a watch, and a value is written between two of its pages. The client then reads the changes."""
     server = Server(sandbox)
-    watch = GroupWatch(0, b"", None, [(b"", b"k"), (b"k", None)])
+    watch = GroupWatch(0, b"", None, [(b"", b"k"), (b"k", None)], Progress())
     reported = []
     for call in range(4):
         command, fields = watch.request()

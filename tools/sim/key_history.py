@@ -58,7 +58,7 @@ class RecordingPairs:
     def put(self, key: bytes, value: bytes) -> None:
         """Set a key and record the change."""
         if moment := self._moment():
-            self._key_history.note(key, value, moment)
+            self._key_history.note(key, self._fsm.pairs.split(value)[0], moment)
         self._pairs.put(key, value)
 
     def delete(self, key: bytes) -> bool:
@@ -68,8 +68,9 @@ class RecordingPairs:
             self._key_history.note(key, None, moment)
         return existed
 
-    def record_hidden_keys(self, fsm: Any) -> None:
-        """After each entry that this state machine applies, record expired keys as absent, even if still stored."""
+    def record_for(self, fsm: Any) -> None:
+        """Serve this state machine. After each of its entries, record expired keys as absent, even if still stored."""
+        self._fsm = fsm
         apply = fsm.apply
 
         def recorded(*entry: Any) -> Any:

@@ -16,7 +16,9 @@ def state_of(fsm: StateMachine, pairs: Pairs) -> tuple[Any, ...]:
 def decoded_state_of(fsm: StateMachine) -> tuple[Any, ...]:
     """Return the part of the state that a restart decodes from rows."""
     plain = fsm.ownership, fsm.time_ms, fsm.level, fsm.rights, fsm.expiry.watermark_ms, fsm.expiring_keys
-    return _sessions_of(fsm), *plain, *_leases_of(fsm), *_transactions_of(fsm)
+    tombstones = fsm.pairs.tombstones
+    versions = fsm.pairs.mark, tombstones.horizon, {at: bytes(each.data) for at, each in tombstones.chunks.items()}
+    return _sessions_of(fsm), versions, *plain, *_leases_of(fsm), *_transactions_of(fsm)
 
 
 def _leases_of(fsm: StateMachine) -> tuple[Any, ...]:

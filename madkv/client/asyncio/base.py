@@ -18,9 +18,11 @@ from madkv.client.asyncio.leases import (
 from madkv.client.base import InFlightClient
 from madkv.client.bounds import Bound
 from madkv.client.certificates import default_tls_files
+from madkv.client.coordination.following import Follower
 from madkv.client.coordination.live_copy import AsyncLiveCopy
 from madkv.client.coordination.transactions import AsyncTransaction
-from madkv.client.coordination.watches import BatchedChanges, Watch, WatchedRange
+from madkv.client.coordination.watched_range import BatchedChanges, WatchedRange
+from madkv.client.coordination.watches import Watch
 from madkv.client.core.inflight import CallsInFlight, Operation
 from madkv.client.core.pairs import AsyncKeys, AsyncPairs, Pages
 from madkv.client.io.process_exit import at_child_exit
@@ -141,6 +143,9 @@ class AsyncioBase(InFlightClient):
     ) -> Awaitable[T]:
         return self._campaign(new_lock, function)
 
+    def _call_follow(self, follower: Follower) -> Awaitable[None]:
+        return self._follow(follower)
+
     async def _call_close(self) -> None:
         await asyncio.sleep(0)  # let tasks that were created earlier issue their calls
         calls = self._current_calls()
@@ -150,7 +155,7 @@ class AsyncioBase(InFlightClient):
         if dropping is not None:
             await dropping.aclose()
 
-    def _new_pairs(self, pages: Pages) -> AsyncPairs:
+    def _new_pairs(self, pages: Pages) -> AsyncPairs[Any]:
         return AsyncPairs(pages, self._current_calls)
 
     def _new_keys(self, pages: Pages) -> AsyncKeys:

@@ -1,8 +1,10 @@
 """What the blocking client's public methods rest on: its pool of connections, and its background thread."""
 
-from collections.abc import Callable, Iterable, Iterator
+import time
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from datetime import timedelta
 from functools import partial
+from inspect import iscoroutinefunction
 from operator import itemgetter
 from types import CoroutineType
 from typing import Any, Self
@@ -22,12 +24,13 @@ from madkv.client.bounds import Bound
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
 from madkv.client.coordination.election import campaign
-from madkv.client.coordination.watches import BatchedChanges, WatchedRange
+from madkv.client.coordination.following import Access, Follower
+from madkv.client.coordination.watched_range import BatchedChanges, WatchedRange
 from madkv.client.core.inflight import Operation
 from madkv.client.core.pairs import Pages, PairsIterator
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.system import process_mark
-from madkv.errors import InUse
+from madkv.errors import Abandoned, InUse, InvalidArgument
 from madkv.model.addresses import Address
 from madkv.model.arguments import (
     check_key,
@@ -161,10 +164,20 @@ class BlockingBase(BaseClient):
             with campaign(lock, partial(_notify, self._notice)):
                 return lock.run(function, lock)
 
+    def _call_follow(self, follower: Follower) -> None:
+        if iscoroutinefunction(follower.function):
+            raise InvalidArgument("pass a plain function to a blocking client, not a coroutine function")
+
+        def transact(step: Callable[[BlockingTransaction], Coroutine[Any, Any, object]]) -> object:
+            return self._call_transact(lambda txn: _complete(step(txn)))
+
+        notice = partial(_notify, self._notice)
+        _complete(follower.run(Access(self._call_get, transact, self._new_watch, next, time.sleep, notice, Abandoned)))
+
     def _call_close(self) -> None:
         self.__state().close()
 
-    def _new_pairs(self, pages: Pages) -> PairsIterator:
+    def _new_pairs(self, pages: Pages) -> PairsIterator[Any]:
         return PairsIterator(pages, lambda: self.__call_as(pages, FastPath.read_page, pages))
 
     def _new_keys(self, pages: Pages) -> Iterator[bytes]:
@@ -178,6 +191,16 @@ class BlockingBase(BaseClient):
 
     def _new_queue(self, name: bytes | str, seconds: float | timedelta, failures_max: int) -> BlockingQueue:
         return BlockingQueue(self, name, seconds, failures_max)
+
+
+def _complete(work: Coroutine[Any, Any, object]) -> object:
+    """Return the result of a coroutine that never suspends."""
+    try:
+        work.send(None)
+    except StopIteration as stopped:
+        return stopped.value
+    work.close()
+    raise InvalidArgument("with a blocking client, the function must not return something to await")
 
 
 def _notify(notice: Callable[[str], object], line: str) -> None:

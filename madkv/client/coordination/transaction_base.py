@@ -1,6 +1,7 @@
 """The interface of the `txn` object, common to all clients. No I/O."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any, Protocol, runtime_checkable
 
@@ -16,11 +17,23 @@ class Lease(Protocol):
     async def _confirm(self) -> None: ...
 
 
+@runtime_checkable
+class Lock(Lease, Protocol):
+    """The interface of a lock or permit that `txn.check` uses; see `madkv.client.coordination.locks`."""
+
+    name: bytes
+    entry: bytes
+
+    @property
+    def shown(self) -> str: ...
+
+
 class Transaction(ABC):
     """The `txn` that `transact` passes to its function: a view of the store that includes the function's own writes.
 
     Reads are repeatable: reading a key or range twice gives the same result. Like the client's own methods, they return
-    a value, a coroutine or a Deferred. `put` and `delete` are buffered until the commit, and are never awaited.
+    a value, a coroutine or a Deferred. `put`, `put_next`, `delete` and `check` take effect at the commit, and are never
+    awaited.
     """
 
     @abstractmethod
@@ -28,15 +41,46 @@ class Transaction(ABC):
         """Return the value of a key, or None if it does not exist."""
 
     @abstractmethod
-    def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:
-        """Return all pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order."""
+    def get_many(self, keys: Iterable[bytes | str]) -> Any:
+        """Return a dict of the values of `keys`, like the client's `get_many`. It is faster than a `get` for each."""
+
+    @abstractmethod
+    def get_versioned(self, key: bytes | str) -> Any:
+        """Return the value of a key, and the version that it had before this transaction.
+
+        Any write to the key then causes a conflict, even one of the same value.
+        """
+
+    @abstractmethod
+    def scan(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Any:
+        """Return the pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order.
+
+        With `reverse`, the order is descending. With `limit`, it reads only that many pairs, and changes beyond the
+        last of them cause no conflict.
+        """
 
     @abstractmethod
     def exists(self, key: bytes | str) -> Any:
         """Return whether a key exists. Its value is not read, so a change of the value causes no conflict."""
 
     @abstractmethod
-    def keys(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:
+    def keys(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Any:
         """Return the keys that `scan` would. Their values are not read, and do not count towards the limit on reads."""
 
     @abstractmethod
@@ -56,6 +100,18 @@ class Transaction(ABC):
 
         If `lease` is no longer held, nothing is written, and `transact` raises LeaseLost or LockLost.
         """
+
+    @abstractmethod
+    def put_next(self, prefix: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> None:
+        """Add an ordered key when the transaction commits, as the client's `put_next` does.
+
+        The key gets its number only then, so the transaction's own reads do not show it. A transaction may add several
+        keys, but only to one prefix.
+        """
+
+    @abstractmethod
+    def check(self, lock: Lock) -> None:
+        """Commit only if this lock or permit is still held. Otherwise nothing is written, and LockLost is raised."""
 
     @abstractmethod
     def delete(self, key: bytes | str) -> None:

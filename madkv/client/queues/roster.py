@@ -10,7 +10,8 @@ from functools import partial
 
 from madkv.client.coordination.leases import AsyncLease
 from madkv.client.coordination.store_ops import StoreOps
-from madkv.client.coordination.watches import BatchedChanges, Change, Watch
+from madkv.client.coordination.watched_range import BatchedChanges
+from madkv.client.coordination.watches import Change, Watch
 from madkv.client.core.groups import ignore_result
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.queues.stored import ALIVE, StoredQueue, commit, job_at

@@ -12,7 +12,8 @@ from twisted.python.failure import Failure
 from madkv.client.base import InFlightClient
 from madkv.client.bounds import Bound
 from madkv.client.certificates import default_tls_files
-from madkv.client.coordination.watches import BatchedChanges, WatchedRange
+from madkv.client.coordination.following import Follower
+from madkv.client.coordination.watched_range import BatchedChanges, WatchedRange
 from madkv.client.core.inflight import CallsInFlight, Operation, ReplicaRef
 from madkv.client.core.pairs import AsyncPairs, Pages
 from madkv.client.twisted.deferreds import (
@@ -149,10 +150,13 @@ class TwistedBase(InFlightClient):
     ) -> Deferred[T]:
         return Deferred.fromCoroutine(self._campaign(new_lock, function))
 
+    def _call_follow(self, follower: Follower) -> Deferred[None]:
+        return Deferred.fromCoroutine(self._follow(follower))
+
     def _call_close(self) -> Deferred[None]:
         return self._call_in_steps(lambda calls: calls.close())
 
-    def _new_pairs(self, pages: Pages) -> TwistedPairs:
+    def _new_pairs(self, pages: Pages) -> TwistedPairs[Any]:
         return TwistedPairs(pages, self._current_calls)
 
     def _new_keys(self, pages: Pages) -> TwistedKeys:

@@ -4,7 +4,7 @@ The target reports it, and not the source, because the managers know a registeri
 of a cancelled split have the same names as the new target's, and must not be able to complete an attempt.
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
@@ -27,7 +27,14 @@ PUBLISH_SECONDS_MAX, POLL_SECONDS = 2.0, 0.005
 class Intake:
     """Serves Ingest."""
 
-    def __init__(self, clock: IReactorTime, replica: Replica[StateMachine], register_now: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        clock: IReactorTime,
+        replica: Replica[StateMachine],
+        register_now: Callable[[], None],
+        raise_level: Callable[[int], Awaitable[object]],
+    ) -> None:
+        self._raise_level = raise_level
         self._clock, self._replica, self._fsm, self._register_now = clock, replica, replica.state_machine, register_now
         self._handed_over = 0  # the epoch of the last attempt whose records are all applied
 
@@ -52,6 +59,9 @@ class Intake:
             operation = Ingest(codec.take_integer(box, b"epoch"), codec.take_blob(box, b"records"))
         except ValueError as error:
             raise InvalidArgument(str(error)) from None
+        level = max([record.numbers[2] for record in operation.records if record.kind == NUMBER], default=0)
+        if level > fsm.level:  # `madkv finish-upgrade` has raised the source since this group began.
+            await self._raise_level(level)
         replica.space.refresh()
         kinds = {record.kind for record in operation.records}
         is_wipe = kinds - {NUMBER} == {WIPE}

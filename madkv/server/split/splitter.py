@@ -159,6 +159,8 @@ class Splitter:
         if not copy.is_verified:  # The purge deletes the other replicas' copies, so this one must have no stale page.
             await self._host.verifier.complete(copy.verification, partial(self._after_verifying_step, copy, send))
             copy.is_verified = True
+        while copy.has_old_tombstones:
+            await send(copy.take_tombstones())
         await self._await_quiet_moment(copy, send, epoch)
         self._moved_pages = copy.page_starts
         fenced_at = seconds()

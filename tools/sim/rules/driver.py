@@ -10,7 +10,7 @@ from madkv.errors import MadKVError, Refused
 from madkv.replica.replica import Replica
 from madkv.state.state_machine import StateMachine
 from madkv.state.watch_history import WatchHistory
-from madkv.wire.changes import Change
+from madkv.wire.versions import Event
 from madkv.wire.writes import Writes
 from tools.sim.rules.referee import Referee
 from tools.sim.rules.rule import Rule, RuleViolation
@@ -89,7 +89,7 @@ class SavedStates:
 
     def __init__(self) -> None:
         self._states: dict[int, list[Any]] = {}
-        self._changes: dict[int, list[Change]] = {}
+        self._changes: dict[int, list[Event]] = {}
 
     def watch(self, name: str, fsm: Any, state: Callable[[], tuple[Any, ...]]) -> None:
         """Instrument a state machine that has just been restored. `state` returns its whole replicated state."""
@@ -112,7 +112,7 @@ class SavedStates:
             restore(*arguments)
             check()
 
-        def changed(changes: list[Change] | None) -> None:
+        def changed(changes: list[Event] | None) -> None:
             if changes is not None:
                 self._changes.setdefault(fsm.last_applied, changes)
 
@@ -132,8 +132,8 @@ class SavedStates:
                 raise RuleViolation(Rule.WATCH_HISTORY, f"{name} {what}")
 
 
-def _all_changes(history: WatchHistory) -> dict[int, list[Change]]:
-    found: dict[int, list[Change]] = {}
+def _all_changes(history: WatchHistory) -> dict[int, list[Event]]:
+    found: dict[int, list[Event]] = {}
     position: int | None = history.horizon
     while position is not None:
         entries, position = history.after(position, b"", None, 1 << 20)

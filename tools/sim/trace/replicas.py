@@ -162,7 +162,8 @@ class ReplicaRecorder:
         self._applied = applied
         if fsm.pairs is None:
             return ()
-        known, self._pairs = self._pairs, dict(fsm.pairs.pairs())
+        written = getattr(fsm.replica and fsm.replica.state_machine, "pairs", fsm.pairs)  # without their versions
+        known, self._pairs = self._pairs, dict(written.pairs())
         pairs = self._pairs
         changed = sorted(key for key in {*known, *pairs} if known.get(key) != pairs.get(key))
         return tuple((shown(key), shown(pairs[key]) if key in pairs else None) for key in changed)
