@@ -19,7 +19,7 @@ MUTATIONS: ByTitle = {
         (
             "replicas do not validate a TTL that was read",
             "state/executor.py",
-            [("holds = check.holds_for_deadline(self.deadline_of(check.key))", "holds = True")],
+            [("holds = check.holds_for_number(self.deadline_of(check.key))", "holds = True")],
         ),
         (
             "the client omits a TTL from the read set",
@@ -89,7 +89,7 @@ MUTATIONS: ByTitle = {
         (
             "a watch misses keys that expire in bulk",
             "state/state_machine.py",
-            [("                self.history.clear(index)\n", "                pass\n")],
+            [("                self.history.clear(index, self.leases.token)\n", "                pass\n")],
         ),
         (
             "scans see hidden keys",

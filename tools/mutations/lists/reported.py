@@ -29,7 +29,7 @@ MUTATIONS: ByTitle = {
         (
             "the history of watches survives a snapshot",
             "state/state_machine.py",
-            [("self.history.clear(last_applied)", "self.history.count or self.history.clear(last_applied)")],
+            [("self.history.clear(last_applied,", "self.history.count or self.history.clear(last_applied,")],
         ),
         (
             "a lease's keys expire in the order of their hashes",
