@@ -24,6 +24,7 @@ DEEP = {
         "client/test_stress.py",
         "contrib/celery/test_faults.py",
         "e2e/test_flooded_ports.py",
+        "e2e/test_followers_under_faults.py",
         "e2e/test_tls_crowd.py",
         "examples/test_cron_under_faults.py",
         "gateway/test_tools.py",
