@@ -53,6 +53,31 @@ async def compare_and_swap(trial: Trial, client: Any) -> float:
     return await trial.measure(lambda: client.compare_and_swap(trial.prefix, VALUE, VALUE))
 
 
+async def get_versioned(trial: Trial, client: Any) -> float:
+    """a Get with the key's version"""
+    version = await client.put_if(trial.prefix, VALUE, version=0)
+    assert await client.get_versioned(trial.prefix) == (VALUE, version)
+    return await trial.measure(lambda: client.get_versioned(trial.prefix))
+
+
+async def put_if(trial: Trial, client: Any) -> float:
+    """a Put on the condition of a version, which holds"""
+
+    async def write() -> None:
+        nonlocal version
+        version = await client.put_if(trial.prefix, VALUE, version=version)
+        assert version
+
+    version = 0
+    return await trial.measure(write)
+
+
+async def put_next(trial: Trial, client: Any) -> float:
+    """adding an ordered key, without competition"""
+    assert await client.put_next(trial.prefix, VALUE) < await client.put_next(trial.prefix, VALUE)
+    return await trial.measure(lambda: client.put_next(trial.prefix, VALUE))
+
+
 async def put_many(trial: Trial, client: Any) -> float:
     """one of N pairs that are written together"""
     pairs = trial.pairs(trial.size)
@@ -156,6 +181,35 @@ async def watch_open(trial: Trial, client: Any) -> float:
     """opening one of N watches"""
     await _open_watches(trial, client, [trial.prefix])
     return await trial.measure(partial(_open_watches, trial, client, [*trial.pairs(trial.size)]), trial.size, once=True)
+
+
+async def watch_resume(trial: Trial, client: Any) -> float:
+    """resuming one of N watches, each of which has missed a Put"""
+
+    async def read_position(key: bytes) -> None:
+        async for change in client.watch(key=key):
+            if not change.is_start:
+                positions[key] = change.position
+                return
+
+    async def resume(key: bytes) -> None:
+        async for change in client.watch(key=key, after=positions[key]):
+            assert change.value == b"missed"
+            report(None)
+
+    async def resume_all() -> None:
+        for key in pairs:
+            trial.spawn(resume(key))
+        for _ in pairs:
+            await wait()
+
+    report, wait = trial.runtime.queue()
+    positions: dict[bytes, object] = {}
+    pairs = trial.pairs(trial.size)
+    await client.put_many(pairs)
+    await trial.gather([read_position(key) for key in pairs])
+    await client.put_many(trial.pairs(trial.size, b"missed"))
+    return await trial.measure(resume_all, trial.size, once=True)
 
 
 async def watch_shared(trial: Trial, client: Any) -> float:

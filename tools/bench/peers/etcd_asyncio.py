@@ -128,6 +128,32 @@ class AsyncEtcd:
         """Set the value if it is the expected one, and return whether it was."""
         return await self.commit([etcd.Compare(key=key, target=etcd.VALUE, value=expected)], [(key, value)])
 
+    async def get_versioned(self, key: bytes) -> tuple[bytes | None, int]:
+        """Return the value or None, and the revision of its last write."""
+        found = (await self.range(key=key)).kvs
+        return (found[0].value, found[0].mod_revision) if found else (None, 0)
+
+    async def put_if(self, key: bytes, value: bytes, version: int) -> int | None:
+        """Set the value if its last write has this revision. Return the new revision, or None."""
+        compare = etcd.Compare(key=key, target=etcd.MOD_REVISION, mod_revision=version)
+        request = etcd.TxnRequest(compare=[compare], success=[{"put": {"key": key, "value": value}}])
+        response = await self._channel.call(etcd.TXN, request, etcd.TxnResponse)
+        return response.header.revision if response.succeeded else None
+
+    async def put_next(self, prefix: bytes, value: bytes) -> bytes:
+        """Write a key that ends with the next number of a counter, in a transaction. Return that key."""
+        key = b""
+
+        async def append(txn: EtcdTransaction) -> None:
+            nonlocal key
+            number = b"%019d" % (int(await txn.get(prefix) or 0) + 1)
+            key = prefix + number
+            txn.put(prefix, number)
+            txn.put(key, value)
+
+        await self.transact(append)
+        return key
+
     async def add(self, key: bytes) -> None:
         """Increment a counter, in a transaction."""
 
@@ -180,12 +206,15 @@ class AsyncEtcd:
             await self._channel.call(etcd.LOCK, etcd.LockRequest(name=name, lease=lease.id), etcd.Ignored)
             yield
 
-    async def watch(self, key: bytes) -> AsyncIterator[Any]:
-        """Yield a key's present state, and then each change."""
-        found, events = await self._read_and_watch(key, b"")
-        yield found
+    async def watch(self, key: bytes, after: int | None = None) -> AsyncIterator[Any]:
+        """Yield a key's present state, and then each change. With the revision `after`, yield only later changes."""
+        if after is None:
+            found, events = await self._read_and_watch(key, b"")
+            yield SimpleNamespace(is_start=not found, position=found[0].mod_revision if found else None)
+        else:
+            events = await self._watch(key, b"", after)
         while True:
-            yield await events.get()
+            yield (await events.get()).kv
 
     @asynccontextmanager
     async def live_copy(self, prefix: bytes) -> AsyncIterator[Any]:
@@ -204,16 +233,20 @@ class AsyncEtcd:
         return (await self._channel.call(etcd.LEASE_GRANT, request, etcd.LeaseGrantResponse)).id
 
     async def _read_and_watch(self, key: bytes, end: bytes) -> tuple[Any, asyncio.Queue[Any]]:
-        """Return the pairs of a range, and a queue of the events after them. All watches share one stream."""
+        """Return the pairs of a range, and a queue of the events after them."""
+        found = await self.range(key=key, range_end=end)
+        return found.kvs, await self._watch(key, end, found.header.revision)
+
+    async def _watch(self, key: bytes, end: bytes, after: int) -> asyncio.Queue[Any]:
+        """Return a queue of a range's events after a revision. All watches share one stream."""
         if self._send_watch_request is None:
             self._send_watch_request = self._channel.open_stream(etcd.WATCH, self._dispatch)
-        found = await self.range(key=key, range_end=end)
         watch_id = next(self._watch_ids)
         events = self._watches[watch_id] = asyncio.Queue()
-        create = {"key": key, "range_end": end, "start_revision": found.header.revision + 1, "watch_id": watch_id}
+        create = {"key": key, "range_end": end, "start_revision": after + 1, "watch_id": watch_id}
         self._send_watch_request(etcd.WatchRequest(create=create))
         await events.get()  # The first item confirms the watch.
-        return found.kvs, events
+        return events
 
     def _dispatch(self, message: bytes) -> None:
         response = etcd.WatchResponse.FromString(message)

@@ -50,7 +50,7 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "RequestOp": {"range": (1, "RangeRequest"), "put": (2, "PutRequest")},
     "ResponseOp": {"range": (1, "RangeResponse")},
     "TxnRequest": {"compare": (1, "repeated Compare"), "success": (2, "repeated RequestOp")},
-    "TxnResponse": {"succeeded": (2, "bool"), "responses": (3, "repeated ResponseOp")},
+    "TxnResponse": {"header": (1, "Header"), "succeeded": (2, "bool"), "responses": (3, "repeated ResponseOp")},
     "LeaseGrantRequest": {"ttl": (1, "int64")},
     "LeaseGrantResponse": {"id": (2, "int64")},
     "LeaseRevokeRequest": {"id": (1, "int64")},
