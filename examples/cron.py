@@ -14,6 +14,7 @@ from madkv import (
     Change,
     DeferredTransaction,
     ElectionService,
+    LockLost,
     RegistrationService,
     StoreService,
     TwistedClient,
@@ -62,13 +63,16 @@ class Cron(StoreService):
                 is_due: Deferred[bool] = self.store.transact(claim, lock, job, interval, self.clock.seconds())
                 if await is_due:
                     await maybeDeferred(self.run_job, job, lock.token)
+            except LockLost:
+                return
             except Exception:  # An error would stop the timer.
                 log.failure("job {job} has failed", job=job)
 
 
 async def claim(txn: DeferredTransaction, lock: TwistedLock, job: bytes, interval: float, now: float) -> bool:
-    """Return whether a job is due and this process still leads. If so, schedule the next run."""
-    if await txn.get(lock.name) != lock.entry or now < float(await txn.get(b"cron/due/" + job) or 0):
+    """Return whether a job is due. If so, schedule the next run, or raise LockLost if this process no longer leads."""
+    if now < float(await txn.get(b"cron/due/" + job) or 0):
         return False
+    txn.check(lock)
     txn.put(b"cron/due/" + job, str(now + interval))
     return True

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 
-from madkv import BlockingClient, LockLost
+from madkv import BlockingClient
 
 JOBS = [
     # name, interval in seconds, whether to catch up on missed runs, command
@@ -22,11 +22,10 @@ def begin(txn, lock, name, seconds, catches_up):
     """Return the time of the due run and schedule the next one. Return None if the job is not due."""
     key = b"schedule/" + name.encode()
     now = int(time.time())
-    if txn.get(lock.name) != lock.entry:
-        raise LockLost("another machine leads")
     due = int(txn.get(key) or now)
     if due > now:
         return None
+    txn.check(lock)
     if not catches_up:
         due = now - (now - due) % seconds
     txn.put(key, b"%d" % (due + seconds))
@@ -34,7 +33,7 @@ def begin(txn, lock, name, seconds, catches_up):
 
 
 def run_jobs(lock):
-    while True:
+    while lock.is_held:
         for name, seconds, catches_up, command in JOBS:
             due = store.transact(begin, lock, name, seconds, catches_up)
             if due is not None:

@@ -109,9 +109,9 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     programs["cron_tac"] = (ROOT / "examples/cron.tac").read_text()
     for path in DOCUMENTS:
         # Blocks marked `py` are fragments, which may continue each other. In api.md they are only signatures, and in
-        # twisted.md excerpts of the examples.
+        # controller.md and twisted.md excerpts of the examples.
         fragments = re.findall(r"```py\n(.*?)```", path.read_text(), re.DOTALL)
-        if fragments and path.name not in ("api.md", "twisted.md"):
+        if fragments and path.name not in ("api.md", "controller.md", "twisted.md"):
             programs[f"{path.name}-fragments"] = "\n".join(fragments)
     assert len(programs) > 25
     directory = tmp_path_factory.mktemp("examples")
