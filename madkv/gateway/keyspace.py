@@ -13,10 +13,10 @@ from madkv.gateway.execute import Executor
 from madkv.gateway.limits import CURSORS_MAX
 from madkv.gateway.names import RESERVED, range_prefix, unpack
 from madkv.gateway.numbers import integer
+from madkv.gateway.polls import Polls
 from madkv.gateway.resp import Error, Reply, check_reply_size
 from madkv.gateway.store_access import names_of
 from madkv.gateway.values import type_of
-from madkv.gateway.versions import Polls
 from madkv.gateway.view import Session
 from madkv.limits import KEY_BYTES_MAX
 from madkv.wire.pages import BOUND_BYTES_MAX, PageRange
@@ -35,7 +35,7 @@ class Keyspace:
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
-        self.polls = Polls(executor.store)
+        self.polls = Polls(executor)
         # Both are oldest first. Used cursors are kept, because a client may send a SCAN again. They are kept apart, so
         # that the many steps of one iteration do not displace the cursor that a slower one has yet to use.
         self._unused_cursors: dict[int, bytes] = {}
