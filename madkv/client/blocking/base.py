@@ -28,6 +28,7 @@ from madkv.client.coordination.following import Access, Follower
 from madkv.client.coordination.watched_range import BatchedChanges, WatchedRange
 from madkv.client.core.inflight import Operation
 from madkv.client.core.pairs import Pages, PairsIterator
+from madkv.client.core.sync import CLOSED
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.system import process_mark
 from madkv.errors import Abandoned, InUse, InvalidArgument
@@ -171,8 +172,18 @@ class BlockingBase(BaseClient):
         def transact(step: Callable[[BlockingTransaction], Coroutine[Any, Any, object]]) -> object:
             return self._call_transact(lambda txn: _complete(step(txn)))
 
+        readers = self.__state().readers_of(follower)
+        times_closed = readers.times_closed
+
+        def unless_closed(call: Callable[[Any], object], argument: object) -> object:
+            """After a `close` between two calls, as during the pause in an outage, the client would reconnect."""
+            if readers.times_closed != times_closed:
+                raise Abandoned(CLOSED)
+            return call(argument)
+
+        get, commit, next_item = [partial(unless_closed, call) for call in (self._call_get, transact, next)]
         notice = partial(_notify, self._notice)
-        _complete(follower.run(Access(self._call_get, transact, self._new_watch, next, time.sleep, notice, Abandoned)))
+        _complete(follower.run(Access(get, commit, self._new_watch, next_item, time.sleep, notice, Abandoned)))
 
     def _call_close(self) -> None:
         self.__state().close()
