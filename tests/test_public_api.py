@@ -25,6 +25,10 @@ def use(blocking: BlockingClient, twisted: TwistedClient) -> bytes | None:
     change: Change = next(iter(blocking.watch(prefix=b"a")))
     blocking.transact(move)
     blocking.get(1)  # type: ignore[arg-type]
+    versioned: tuple[bytes, bytes, int] = next(blocking.pairs(versions=True))
+    pair: tuple[bytes, bytes] = next(blocking.pairs())
+    previous: bytes | None = next(blocking.watch(after=change.position).diffs()).previous
+    blocking.follow("name", lambda txn, change: txn.put_next("log/", str(change.version)))
     twisted.transact(lambda txn: txn.get(b"key"))
     return blocking.get(b"key")
 

@@ -37,11 +37,14 @@ def test_each_method_is_a_plain_function_with_its_own_docstring(client: type) ->
 def test_autospec_accepts_correct_calls_and_rejects_others(client: type) -> None:
     store = mock.create_autospec(client, instance=True)
     for name in public_names(client):
-        required = [b"x" for _, _, default in parameters(getattr(client, name)) if default is inspect.Parameter.empty]
-        result = getattr(store, name)(*required[1:])
+        _, *given = parameters(getattr(client, name))
+        required = {each: kind for each, kind, default in given if default is inspect.Parameter.empty}
+        named = {each: b"x" for each, kind in required.items() if kind is inspect.Parameter.KEYWORD_ONLY}
+        positional = [b"x"] * (len(required) - len(named))
+        result = getattr(store, name)(*positional, **named)
         assert inspect.iscoroutine(result) == inspect.iscoroutinefunction(getattr(client, name)), name
         if inspect.iscoroutine(result):
             result.close()
         if name != "transact":  # It passes all further arguments on.
             with pytest.raises(TypeError):
-                getattr(store, name)(*required[1:], misspelt=1)
+                getattr(store, name)(*positional, **named, misspelt=1)

@@ -51,6 +51,10 @@ TIMING_OUT = {
     "store.delete": lambda it: it.store.delete("k"),
     "store.add": lambda it: it.store.add("k"),
     "store.compare_and_swap": lambda it: it.store.compare_and_swap("k", None, "v"),
+    "store.get_versioned": lambda it: it.store.get_versioned("k"),
+    "store.put_if": lambda it: it.store.put_if("k", "v", version=0),
+    "store.delete_if": lambda it: it.store.delete_if("k", version=1),
+    "store.put_next": lambda it: it.store.put_next("k", "v"),
     "store.expire": lambda it: it.store.expire("k", 1),
     "store.seconds_left": lambda it: it.store.seconds_left("k"),
     "store.key_info": lambda it: it.store.key_info("k"),
@@ -80,12 +84,17 @@ TIMING_OUT = {
     "queue.requeue": lambda it: it.queue.requeue(),
     "queue.purge": lambda it: it.queue.purge(failed=True),
     "watch.together": lambda it: following(it.watch.together()),
+    "watch.diffs": lambda it: following(it.watch.diffs()),
     "watch.poll": where_present("poll", None),
     "watch.news": where_present("news"),
     "watch.each": where_present("each", print),
     "copy.start": lambda it: it.store.live_copy().start(),
     "pairs.collect": lambda it: getattr(it.store.pairs(), "collect", lambda: list(it.store.pairs()))(),
     "txn.get": in_transaction(lambda it, txn: txn.get("k")),
+    "txn.get_many": in_transaction(lambda it, txn: txn.get_many(["k"])),
+    "txn.get_versioned": in_transaction(lambda it, txn: txn.get_versioned("k")),
+    "txn.put_next": in_transaction(lambda it, txn: txn.put_next("k", "v")),
+    "txn.check": in_transaction(lambda it, txn: txn.check(it.lock)),
     "txn.exists": in_transaction(lambda it, txn: txn.exists("k")),
     "txn.scan": in_transaction(lambda it, txn: txn.scan()),
     "txn.keys": in_transaction(lambda it, txn: txn.keys()),
@@ -107,6 +116,7 @@ EXEMPT = {
     *("store.lock", "store.lease", "store.queue", "store.live_copy", "lock.check", "txn.delete"),  # They do not wait.
     *("lock.wait_until_lost", "copy.newer_than"),  # They wait for the client's own state, and send nothing.
     "store.lead",  # It campaigns again.
+    "store.follow",  # It outlasts outages.
 }
 
 
@@ -191,7 +201,9 @@ class TwistedTests(OnAClock):
                 positional = [each for each in parameters if each.kind < each.VAR_POSITIONAL]
                 if positional and re.search("Deferred|Started", str(signature.return_annotation)):
                     wrong = [object() for each in positional if each.default is each.empty] or ["?"]
-                    calls[f"{type(thing).__name__}.{name}"] = method(thing, *wrong)
+                    named = [each for each in parameters if each.kind is each.KEYWORD_ONLY]
+                    required = {each.name: object() for each in named if each.default is each.empty}
+                    calls[f"{type(thing).__name__}.{name}"] = method(thing, *wrong, **required)
 
         for thing in it.store, it.lock, it.queue:
             call_all(thing)

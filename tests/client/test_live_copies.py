@@ -151,9 +151,9 @@ async def test_a_copy_does_not_see_the_late_deletion_of_a_key_that_expired_befor
             group.replica.propose(Expire(2**62, 0), lambda outcome: None)
         async with store.live_copy(b"a", b"b") as copy:
             pairs = copy.pairs
-            assert group.pairs.get(b"a") == b"1" and pairs == {}
+            assert group.fsm.pairs.get(b"a") == b"1" and pairs == {}
             group.replica.propose(Expire(0, 1), lambda outcome: None)
             await store.put(b"b", b"2")
             while not pairs:
                 pairs = await copy.newer_than(pairs)
-            assert group.pairs.get(b"a") is None and pairs == {b"b": b"2"}
+            assert group.fsm.pairs.get(b"a") is None and pairs == {b"b": b"2"}

@@ -1,0 +1,231 @@
+"""`follow` and FollowService: each change takes effect in the store exactly once."""
+
+import pytest
+from pytest_twisted import ensureDeferred
+from twisted.internet.defer import CancelledError, Deferred
+
+from madkv import Abandoned, ElectionService, FollowService, InvalidArgument
+from madkv.client.coordination.following import IDLE_POLLS
+from madkv.limits import VALUE_BYTES_MAX, WATCH_SECONDS_MAX
+from tests.client.any_client import KEYS
+from tests.client.cluster_in_process import FACES, MANY, ONE, ClientOf, Cluster, failure_of, network
+from tests.client.in_memory import OnAClock
+from tests.waiting import wait_in_reactor
+
+
+def log(txn, change):
+    txn.put_next("zlog/", b"start" if change.is_start else b"%b=%b" % (change.key, change.value or b""))
+
+
+class FollowTests(OnAClock):
+    def follow(self, function=log, store=None):
+        following = (store or self.store).follow("name", function, prefix="k")
+        self.advance()
+        return following
+
+    def write(self, **values):
+        for key, value in values.items():
+            self.result(self.other.delete(key) if value is None else self.other.put(key, value))
+
+    def logged(self):
+        return b" ".join(value for _, value in self.result(self.other.scan(prefix="zlog/"))).decode()
+
+    def cancel(self, following):
+        following.cancel()
+        self.error(following, CancelledError)
+
+    def test_a_cancelled_follower_goes_on_where_it_stopped(self):
+        self.write(ka="1")
+        following = self.follow()
+        self.write(kb="2", ka=None)
+        self.cancel(following)
+        self.write(kb="3", other="4")
+        self.result(self.other.expire("kb", 600))
+        self.assertEqual("start ka=1 kb=2 ka=", self.logged())
+        self.cancel(self.follow())
+        self.assertEqual("start ka=1 kb=2 ka= kb=3", self.logged())
+
+    def test_cancelling_the_function_leaves_its_change_for_the_next_call(self):
+        self.cancel(self.follow())
+        self.write(ka="1", kb="2")
+        self.cancel(self.follow(lambda txn, change: (log(txn, change), Deferred())[1]))
+        self.assertEqual("start", self.logged())
+        self.follow()
+        self.assertEqual("start ka=1 kb=2", self.logged())
+
+    def test_two_followers_handle_each_change_once(self):
+        followers = [self.follow(), self.follow(store=self.server.client())]
+        for number in range(10):
+            self.other.put("k", str(number))
+            self.advance(number % 2)
+        self.advance(1)
+        self.cancel(followers[0])
+        self.write(k="10")
+        self.advance(1)
+        self.assertEqual("start " + " ".join(f"k={number}" for number in range(11)), self.logged())
+
+    def test_a_failed_change_is_the_next_one(self):
+        def fail_at_c(txn, change):
+            log(txn, change)
+            if change.key == b"kc":
+                raise ValueError
+
+        self.write(ka="1", kb="2", kc="3", kd="4")
+        self.error(self.follow(fail_at_c), ValueError)
+        self.assertEqual("start ka=1 kb=2", self.logged())
+        self.follow()
+        self.assertEqual("start ka=1 kb=2 kc=3 kd=4", self.logged())
+
+    def test_changes_do_not_share_a_transaction_beyond_its_limits(self):
+        def expand(txn, change):
+            if not change.is_start:
+                txn.put(b"large/" + change.key, bytes(VALUE_BYTES_MAX // 2))
+                txn.put_next(b"own/" + change.key[:2], "")
+
+        self.write(**{f"k{letter}{number}": "" for letter in "ab" for number in range(6)})
+        self.assertPending(self.follow(expand))
+        self.assertEqual([12, 12], [self.result(self.other.count(prefix=each)) for each in ("large/", "own/")])
+
+    def test_the_function_sees_the_ordered_keys_and_versions_of_earlier_changes(self):
+        async def count(txn, change):
+            txn.put_next("zlog/", str(len(await txn.keys(prefix="zlog/"))))
+
+        async def chain(txn, change):
+            txn.put_next("versions/", str((await txn.get_versioned("last"))[1]))
+            txn.put("last", "")
+
+        self.write(ka="", kb="", kc="")
+        self.cancel(self.follow(count))
+        self.assertEqual("0 1 2 3", self.logged())
+        self.write(name=None)
+        self.follow(chain)
+        self.assertEqual(4, len({value for _, value in self.result(self.other.scan(prefix="versions/"))}))
+
+    def test_a_follower_outlasts_an_outage_and_reports_it_once(self):
+        store = self.server.client(timeout=2, notice=self.notices.append)
+        following = self.follow(store=store)
+        self.server.disconnect(store)
+        self.write(ka="1", kb="2")
+        self.write(ka="3")
+        self.server.force_gap()
+        self.advance(30)
+        self.server.reconnect(store)
+        self.advance(3)
+        self.assertNoResult(following)
+        self.assertEqual("start ka=3 kb=2", self.logged())
+        self.assertEqual(1, sum("the follower" in notice for notice in self.notices))
+
+    def test_all_pairs_follow_a_start_marker(self):
+        self.write(ka="1", kb="2")
+        self.cancel(self.follow())
+        self.write(ka=None)
+        self.server.force_gap(forget_deletions=True)
+        self.follow()
+        self.assertEqual("start ka=1 kb=2 start kb=2", self.logged())
+
+    def test_an_idle_follower_keeps_its_position_recent(self):
+        following = self.follow()
+        self.write(other="1")
+        self.write(other=None)
+        before = self.result(self.other.get("name"))
+        self.advance((IDLE_POLLS + 1) * WATCH_SECONDS_MAX)
+        self.cancel(following)
+        self.assertNotEqual(before, self.result(self.other.get("name")))
+        self.write(ka="1")
+        self.follow()
+        self.assertEqual("start ka=1", self.logged())
+
+    def test_a_name_that_holds_no_position_of_the_range_is_refused(self):
+        self.cancel(self.follow())
+        self.assertIn("another range", str(self.error(self.store.follow("name", log, prefix="j"), InvalidArgument)))
+        self.write(name="precious")
+        self.assertIn("cannot follow under the name", str(self.error(self.follow(), InvalidArgument)))
+        self.assertEqual(b"precious", self.result(self.other.get("name")))
+
+    def test_the_service_logs_a_failure_once_and_tries_again(self):
+        failures = [ValueError() for _ in range(3)]
+
+        def flaky(txn, change):
+            if change.key and failures:
+                raise failures.pop()
+            log(txn, change)
+
+        service = FollowService(self.store, "name", flaky, prefix="k")
+        service.startService()
+        self.advance()
+        self.write(ka="1")
+        self.advance(5)
+        self.assertEqual(1, len(self.flushLoggedErrors(ValueError)))
+        self.result(service.stopService())
+        self.write(kb="2")
+        self.assertEqual("start ka=1", self.logged())
+
+    def test_the_next_leader_goes_on_from_the_stored_position(self):
+        elections = [ElectionService(store, "leader") for store in (self.store, self.other)]
+        for election, store in zip(elections, (self.store, self.other), strict=True):
+            FollowService(store, "name", log, prefix="k").setServiceParent(election)
+            election.startService()
+            self.advance()
+        for number, election in enumerate(elections):
+            self.write(k=str(number))
+            self.advance(2)
+            self.result(election.stopService())
+        self.assertEqual("start k=0 k=1", self.logged())
+
+
+@FACES
+@ensureDeferred
+async def test_competing_followers_of_several_partitions_handle_each_change_once(face):
+    def log_until_end(txn, change):
+        if change.value == b"end":
+            raise EOFError
+        log(txn, change)
+
+    async with (
+        Cluster(*MANY) as cluster,
+        ClientOf(face, managers=cluster.managers_text) as one,
+        ClientOf(face, managers=cluster.managers_text) as two,
+        ClientOf("deferred", managers=cluster.managers_text) as store,
+    ):
+        await store.put_many(dict.fromkeys(KEYS[::2], "1"))
+        followers = [each.follow("y", log_until_end, start="a", end="t") for each in (one, two)]
+        for key in KEYS[1::2]:
+            await store.put(key, "1")
+        async with store.watch(prefix="zlog/") as watch:
+            for _ in range(2 + len(KEYS)):
+                await anext(watch)
+        await store.put("a", "end")
+        assert [type(await failure_of(each)) for each in followers] == [EOFError, EOFError]
+        logged = [value for _, value in await store.scan(prefix="zlog/")]
+        assert [logged[0], *sorted(logged[1:])] == [b"start", *[key + b"=1" for key in KEYS]]
+
+
+@FACES
+@ensureDeferred
+async def test_closing_the_client_ends_a_waiting_follower(face):
+    async with Cluster(*ONE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        following = store.follow("name", log, prefix="k")
+        [group] = cluster.groups
+        await wait_in_reactor(network, lambda: group.watches.waiting and group.pairs.get(b"name"))
+        await store.close()
+        assert isinstance(await failure_of(following.addTimeout(10, network)), Abandoned)
+
+
+@pytest.mark.parametrize("face", ["blocking", "asyncio"])
+@ensureDeferred
+async def test_closing_the_client_ends_a_follower_that_pauses_in_an_outage(face, monkeypatch):
+    """A blocking client would reconnect at the follower's next call."""
+    monkeypatch.setattr("madkv.client.coordination.following.RETRY_SECONDS_MAX", 0.2)
+    async with Cluster(*ONE) as cluster, ClientOf(face, managers=cluster.managers_text, timeout=0.05) as store:
+        await cluster.groups[0].servers[0].down()
+        following = store.follow("name", log, prefix="k")
+        await wait_in_reactor(network, lambda: any("the follower" in notice for notice in store.notices))
+        await store.close()
+        assert isinstance(await failure_of(following.addTimeout(10, network)), Abandoned)
+
+
+def test_a_blocking_follower_refuses_a_coroutine_function(store):
+    async def function(txn, change): ...
+
+    with pytest.raises(InvalidArgument, match="plain function"):
+        store.follow("shared.name", function, prefix="shared.k")
