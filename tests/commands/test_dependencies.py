@@ -189,7 +189,8 @@ def test_examples_import_only_the_plain_installation() -> None:
     programs = [code for page in PAGES for code in python_examples(page)]
     programs += [path.read_text() for path in ROOT.glob("examples/*.py")]
     imported = [name for code in programs for name in imports_in(ast.parse(code))]
-    assert undeclared_imports(imported, "plain") == ["cron.Cron"], "only the example that test_cron.py tests"
+    tested = ["controller.LOG", "cron.Cron"]
+    assert sorted(undeclared_imports(imported, "plain")) == tested, "only the examples that have tests beside them"
 
 
 @pytest.mark.parametrize(

@@ -62,13 +62,13 @@ async def get_versioned(trial: Trial, client: Any) -> float:
 
 async def put_if(trial: Trial, client: Any) -> float:
     """a Put on the condition of a version, which holds"""
+    version = 0
 
     async def write() -> None:
         nonlocal version
         version = await client.put_if(trial.prefix, VALUE, version=version)
         assert version
 
-    version = 0
     return await trial.measure(write)
 
 
