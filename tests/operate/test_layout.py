@@ -15,8 +15,9 @@ from madkv.model.ranges import KeyRange
 from madkv.operate import spread
 from madkv.operate.backups import layout
 from madkv.operate.backups.backup_file import BackupPoint, BackupWriter, Summary, verify
-from madkv.operate.backups.capacity import Fit, Footprint
+from madkv.operate.backups.capacity import TOMBSTONE_BYTES_MAX, Fit, Footprint
 from madkv.operate.backups.restore import DONE, FAILED, NOT_STARTED, restore
+from madkv.state.versions import HEAD_BYTES
 from tests.operate.spread_store import PAIRS, pairs_at, run, servers_in
 from tests.processes import ROOT, StoreProcess, madkv, madkv_command, patient_queries, wait_until_it_survives
 from tests.waiting import wait_until
@@ -57,9 +58,10 @@ def shortages(sizes_mib: Sequence[int], copies: int, rooms_mib: Sequence[int]) -
     [(16, 393_216, 73), (100, 361_577, 166), (1000, 206_412, 635), (1400, 29_620, 220), (100_000, 1572, 278)],
 )
 def test_the_estimate_is_near_the_measured_disk_space(value_bytes: int, pairs: int, measured_mib: int) -> None:
+    """The measurements are of level 8, whose values had no versions, and whose reserve had no room for tombstones."""
     footprint = Footprint()
-    footprint.add(16, value_bytes, count=pairs)
-    assert 0.95 < (footprint.kept_bytes + footprint.log_bytes) / (measured_mib * MIB) < 1.15
+    footprint.add(16, value_bytes - HEAD_BYTES, count=pairs)
+    assert 0.95 < (footprint.kept_bytes - TOMBSTONE_BYTES_MAX + footprint.log_bytes) / (measured_mib * MIB) < 1.15
 
 
 def test_the_estimate_uses_the_largest_pages_of_the_machines() -> None:
@@ -71,13 +73,13 @@ def test_the_estimate_uses_the_largest_pages_of_the_machines() -> None:
 
 def test_six_machines_hold_what_three_cannot() -> None:
     assert shortages([800, 800], 3, [1000] * 6) == []
-    assert shortages([800, 800], 3, [1000] * 3) == [f"kv{number} lacks 878.0 MiB for s0 s1" for number in range(3)]
+    assert shortages([800, 800], 3, [1000] * 3) == [f"kv{number} lacks 890.0 MiB for s0 s1" for number in range(3)]
     assert len(shortages([800, 800], 0, [1000] * 6)) == 6, "without a limit, each machine holds everything"
 
 
 def test_a_large_partition_needs_enough_large_disks() -> None:
     assert shortages([8, 800], 3, [100] * 3 + [1000] * 3) == []
-    assert shortages([8, 800], 3, [100] * 4 + [9000] * 2) == ["s1 alone needs 901.0 MiB on 3 machines, and fits on 2"]
+    assert shortages([8, 800], 3, [100] * 4 + [9000] * 2) == ["s1 alone needs 907.0 MiB on 3 machines, and fits on 2"]
     assert shortages([800], 3, [1000]) == [], "a store with fewer machines than copies has fewer copies"
 
 
@@ -86,7 +88,7 @@ def test_the_footprints_follow_the_splits_of_both_store_and_backup() -> None:
         [b"", b"c", b"m", b"x"], [(key, b"", 0) for key in (b"a", b"m", b"n", b"x", b"y", b"z")], 4096
     )
     keys, footprints = layout._after_splits({b"": 0, b"m": 1}, [b"x", b"m", b"c"], ranges)
-    assert keys == [b"x", b"c"] and [each.record_bytes // 15 for each in footprints] == [1, 2, 3, 0]
+    assert keys == [b"x", b"c"] and [each.record_bytes // (15 + HEAD_BYTES) for each in footprints] == [1, 2, 3, 0]
 
 
 def test_interleaved_partitions_become_contiguous_ones_of_similar_size() -> None:

@@ -116,9 +116,9 @@ class GroupTimeTest(ReplicaTestCase):
         for _ in range(10):
             self.assertIs(self.renew(group, leader), True)
             group.tick(10)
-        self.assertEqual(deposed.pairs.get(b"k"), b"v")
+        self.assertEqual(deposed.replica.state_machine.visible.get(b"k"), b"v")
         self.assertLessEqual(deposed.replica.core.log.last_index, entries + 1)
         group.isolated.clear()
         group.tick(20)
         self.assertGreater(deposed.replica.state_machine.last_applied, entries + 1)
-        self.assertEqual(deposed.pairs.get(b"k"), b"v")
+        self.assertEqual(deposed.replica.state_machine.visible.get(b"k"), b"v")
