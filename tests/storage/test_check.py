@@ -11,11 +11,13 @@ from typing import Any
 import lmdb
 import pytest
 
-from madkv.levels import LATEST
+from madkv.levels import LATEST, LEVEL_KEY, VERSIONS_LEVEL, encode_level, new_mark
 from madkv.operate.check import facts
 from madkv.operate.rows import rows_of
 from madkv.raft.messages import HardState
 from madkv.state.session_rows import TIME_KEY, encode_record, encode_session, encode_time, record_key, session_key
+from madkv.state.tombstones import encode_tombstone
+from madkv.state.versions import MARK_KEY
 from madkv.storage import data_file
 from madkv.storage.batch import Batch
 from madkv.storage.directory.directory import (
@@ -477,11 +479,22 @@ def store_of(path: Path, node: str, rows: dict[bytes, bytes | None]) -> None:
 SESSION = encode_session(b"i" * 16, 1, 5, True)
 
 
+VERSIONED = {LEVEL_KEY: encode_level(VERSIONS_LEVEL), MARK_KEY: new_mark()}
+FIRST_TOMBSTONES = b"x" + bytes(9)
+
+
 @pytest.mark.parametrize(
     ("node", "row", "found"),
     [
         ("s0.1", {}, None),
-        ("s0.1", {b"x": b""}, "sessions.0: a row cannot be read"),
+        ("s0.1", {b"y": b""}, "sessions.0: a row cannot be read"),
+        ("s0.1", {**VERSIONED, b"x": bytes(8), FIRST_TOMBSTONES: encode_tombstone(b"k", 2, False)}, None),
+        ("s0.1", {**VERSIONED, b"x": b""}, "a row of tombstones is invalid"),
+        ("s0.1", {**VERSIONED, FIRST_TOMBSTONES[:-1] + b"\1": b"rest"}, "the one before it is missing"),
+        ("s0.1", {**VERSIONED, FIRST_TOMBSTONES: encode_tombstone(b"k", 2, False)[:-1]}, "a tombstone is truncated"),
+        ("s0.1", {MARK_KEY: b"12345678"}, "sessions.0: a row cannot be read"),
+        ("s0.1", {MARK_KEY: VERSIONED[MARK_KEY]}, "does not match the format level"),
+        ("s0.1", {LEVEL_KEY: VERSIONED[LEVEL_KEY]}, "does not match the format level"),
         ("s0.1", {session_key(4): b"short"}, "sessions.0: a row cannot be read"),
         ("s0.1", {record_key(4, 1): encode_record(b"k", True)}, "a record belongs to session 4, which does not exist"),
         ("s0.1", {session_key(9): SESSION}, "session 9 was opened after entry 8"),
