@@ -6,11 +6,11 @@ from pathlib import Path
 import attrs
 import pytest
 
-from madkv.levels import FLOOR
+from madkv.levels import FLOOR, is_mark
 from madkv.raft.messages import SnapshotChunk
 from madkv.state import operations
 from madkv.wire import peer
-from tests.released.formats import FORMATS, SINGLE_WRITES, message_of
+from tests.released.formats import FORMATS, MARK, SINGLE_WRITES, message_of
 
 ONLY_READ = {1: ("entry 0", "entry 1", "entry 2", "message SnapshotPiece")}
 """The samples that this version does not write any more, by level."""
@@ -24,6 +24,10 @@ def recorded(level: int) -> dict[str, str]:
 def test_encodings_are_unchanged(level: int) -> None:
     written = {name: data for name, data in recorded(level).items() if name not in ONLY_READ.get(level, ())}
     assert FORMATS[level]() == written
+
+
+def test_the_checksum_of_a_mark_is_unchanged() -> None:
+    assert is_mark(MARK)
 
 
 def test_single_writes_and_snapshot_chunks_of_level_1_are_decoded() -> None:
