@@ -3,6 +3,7 @@
 Run as `amp_script.py HOST PORT`. It prints "all is well" if every response was as expected.
 """
 
+import struct
 import sys
 from typing import Any
 
@@ -22,11 +23,15 @@ from madkv.wire.commands import (
     Get,
     Hello,
     OpenSession,
+    Page,
     Put,
     PutFor,
+    PutIf,
+    PutNext,
     Scan,
     Swap,
     TimeLeft,
+    Watch,
 )
 
 
@@ -58,6 +63,38 @@ async def refused(call: Deferred[Any], error: type[Exception]) -> None:
         raise AssertionError(f"no {error.__name__}")
 
 
+async def use_versions(server: amp.AMP) -> None:
+    """Write conditionally, append, and catch up from a version."""
+    call, key, keys = server.callRemote, b"amp-v/a", {"start": b"amp-v/", "before": b"amp-v0"}
+    assert await call(Get, key=key, versions=True) == {"value": None, "version": 0}
+    first = (await call(PutIf, key=key, version=0, value=BIG[:100_000], seconds=600))["version"]
+    assert await call(Get, key=key, versions=True) == {"value": BIG[:100_000], "version": first}
+    assert await call(PutIf, key=key, version=0, value=b"late") == {"version": None}
+    listing = await call(Page, **keys, versions=True)
+    assert (listing["versions"], listing["version"]) == (struct.pack(">q", first), first)
+
+    deleted = (await call(PutIf, key=key, version=first))["version"]
+    appended = await call(PutNext, prefix=b"amp-v/log/", value=b"event")
+    assert appended == {"key": b"amp-v/log/%019d" % (deleted + 1), "version": deleted + 1}
+    page = await call(Page, **keys, since=first)
+    assert page["pairs"] == [(key, b""), (appended["key"], b"event")]
+    watched = await call(Watch, **keys, since=first)
+    assert watched["numbers"] == struct.pack(">qq", deleted, deleted + 1)
+    assert watched["versions"] == page["versions"] == struct.pack(">qq", 0, deleted + 1)
+    assert watched["store"] == page["store"] and watched["version"] == page["version"] == deleted + 1
+
+    for bad in {"version": -1}, {"version": 2**64}, {"key": b""}, {"seconds": 0}, {"value": None, "seconds": 5}:
+        await refused(call(PutIf, **{"key": key, "version": 0, "value": b"", **bad}), InvalidArgument)
+    for bad in {"prefix": b"k" * 493}, {"seconds": 0}, {"seconds": 2**62}, {"value": BIG + b"x"}:
+        await refused(call(PutNext, **{"prefix": key, "value": b"", **bad}), InvalidArgument)
+    await refused(call(PutIf, key=key, version=0, value=BIG + b"x"), InvalidArgument)
+    await refused(call(Page, **keys, since=first, reverse=True), InvalidArgument)
+    for command in Page, Watch:
+        await refused(call(command, **keys, since=-1), InvalidArgument)
+        await refused(call(command, **keys, since=2**64), InvalidArgument)
+        assert (await call(command, **keys, since=2**62))["fresh"]
+
+
 async def main(host: str, port: str) -> None:
     """Exercise every command, and every error that a client can provoke."""
     server = await connectProtocol(TCP4ClientEndpoint(reactor, host, int(port)), amp.AMP())
@@ -68,14 +105,14 @@ async def main(host: str, port: str) -> None:
     key = b"amp-script"
     assert await call(Put, key=key, value=b"one") == {"found": False}
     assert await call(Put, key=key, value=b"two") == {"found": True}
-    assert await call(Get, key=key) == {"value": b"two"}
+    assert await call(Get, key=key) == {"value": b"two", "version": None}
     assert await call(Swap, key=key, value=BIG) == {"value": b"two"}
-    assert await call(Get, key=key) == {"value": BIG}
+    assert await call(Get, key=key) == {"value": BIG, "version": None}
     assert await call(Swap, key=key, value=b"") == {"value": BIG}
-    assert await call(Get, key=key) == {"value": b""}
+    assert await call(Get, key=key) == {"value": b"", "version": None}
     assert await call(Delete, key=key) == {"found": True}
     assert await call(Delete, key=key) == {"found": False}
-    assert await call(Get, key=key) == {"value": None}
+    assert await call(Get, key=key) == {"value": None, "version": None}
     assert await call(Swap, key=key, value=b"x") == {"value": None}
 
     assert await call(CompareAndSwap, key=key, value=b"y") == {"swapped": False}
@@ -93,6 +130,8 @@ async def main(host: str, port: str) -> None:
     assert await call(Add, key=key + b"-new", number=1, seconds=1000) == {"value": 1}
     assert await call(Delete, key=key + b"-new") == {"found": True}
     await refused(call(PutFor, key=key, value=b"", seconds=0), InvalidArgument)
+
+    await use_versions(server)
 
     expected = [(b"amp-scan-%05d" % number, b"v" * 1000) for number in range(1000)]
     calls = [call(Put, key=key, value=value) for key, value in expected]
@@ -119,7 +158,7 @@ async def main(host: str, port: str) -> None:
     await refused(call(Get, key=b"k" * 512), InvalidArgument)
     await refused(call(OpenSession, client_id=b"short"), InvalidArgument)
     await refused(call(StartTLS), amp.UnhandledCommand)
-    assert await call(Get, key=key) == {"value": None}, "the connection survives all these errors"
+    assert await call(Get, key=key) == {"value": None, "version": None}, "the connection survives all these errors"
     print("all is well", flush=True)
 
 

@@ -86,7 +86,7 @@ def test_an_abandoned_transaction_is_resolved_as_its_coordinator_decided(group: 
     group.clock.advance(POLL_SECONDS)
     group.answer(0, [(QUERY_STATUS, one), (QUERY_STATUS, two)], b"\1\0")
     group.answer(1, [(QUERY_STATUS, three)], b"\1")
-    assert dict(group.store.pairs(b"", None)) == {b"1": b"new", b"3": b"new"}
+    assert dict(group.replica.state_machine.pairs.pairs()) == {b"1": b"new", b"3": b"new"}
     assert not group.prepared.transactions
 
 

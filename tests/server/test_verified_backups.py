@@ -76,7 +76,7 @@ def test_a_stale_page_fails_the_backup(tmp_path, monkeypatch, case):
             server.apply(AssignRanges(Ownership(2, (KeyRange(b"", b"m"),))))
         server.replica.flush_soon()
         assert b"_error" not in server.last_response_of_backup()
-        key, value = b"a", b"new"
+        key, value = b"a", server.replica.state_machine.pairs.stored.get(b"a")
         if case == "deadlines":
             with closing(server.storage.open_view()) as view:
                 key, value = b"~ka", view.row(b"~ka")

@@ -126,7 +126,7 @@ def test_a_transaction_is_atomic(group: DrivenFSM) -> None:
     assert group.transact(checks, *changes) == Verdict(conflict=b"c")
     assert group.pairs() == dict.fromkeys((b"a", b"b", b"c", b"d"), b"1")
     del checks[-1]
-    assert group.transact(checks, *changes) == Verdict()
+    assert group.transact(checks, *changes).is_done
     assert group.pairs() == {b"a": b"2", b"c": b"1", b"d": b"1", b"e": b"2"}
     assert group.transact(checks, *changes) == Verdict(conflict=b"a")
 
@@ -196,7 +196,7 @@ def test_a_counter_is_text_and_counts_a_retry_once(group: DrivenFSM) -> None:
     group.apply(entry(PUT, b"n", b"%d" % (2**63 - 2)))
     assert group.apply(entry(ADD, b"n", b"1")) == b"9223372036854775807"
     changes, _ = group.fsm.history.after(0, b"n", b"o", 1000)
-    assert [change for _, changed in changes for change in changed][-1] == (b"n", b"9223372036854775807")
+    assert [change for _, changed in changes for change in changed][-1][:2] == (b"n", b"9223372036854775807")
 
 
 @pytest.mark.parametrize(
@@ -356,7 +356,7 @@ def test_fencing_tokens_increase_across_restarts(group: DrivenFSM) -> None:
     for _ in range(3):
         lease = group.grant()
         given += [lease, group.bind(b"k", lease).token, group.bind(b"k", lease).token]
-        assert group.transact(ReadSet(), Change(b"a", b"")) == Verdict(0), "nothing is attached"
+        given.append(group.transact(ReadSet(), Change(b"a", b"")).token)
         group.revoke(lease)
         group.restart()
     assert given == sorted(set(given))
@@ -460,8 +460,7 @@ def test_a_transaction_keeps_the_lease_of_a_key(group: DrivenFSM) -> None:
     group.apply(entry(PUT_FOR, b"b", encode_expiring(b"", 5000)))
     token = group.fsm.leases.token
     changes = [Change(key, b"kept", KEPT) for key in (b"a", b"b", b"c")]
-    assert group.transact(ReadSet(), *changes) == Verdict()
-    assert group.fsm.leases.token == token
+    assert group.transact(ReadSet(), *changes) == Verdict(token + len(changes)), "only the writes take numbers"
     assert group.pairs() == {**dict.fromkeys((b"a", b"b", b"c"), b"kept"), b"d": b"1"}
     group.pass_ms(6000)
     assert group.transact(ReadSet(), *changes) == Verdict(lost_lease=NONE_TO_KEEP)

@@ -19,6 +19,7 @@ from madkv.storage.records import INDEX_START, Damaged
 from madkv.wire.transactions import Change, ReadSet, encode_expiring, encode_number, encode_transaction
 from madkv.wire.ttls import LEASED
 from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_prepare
+from madkv.wire.versions import EXPIRED
 from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT_FOR, TRANSACT
 from tests.state.driven_fsm import DrivenFSM
 from tools.fixtures.stores import commit, entries, opened
@@ -109,10 +110,10 @@ def test_watchers_see_an_expiry_once_and_when_the_key_is_hidden() -> None:
     changes: list[Any] = []
     group.fsm.history.added = changes.extend
     hide_all(group)
-    assert changes == [(b"k00000", None), (b"k00001", None)]
+    assert changes == [(b"k00000", None, 4, EXPIRED), (b"k00001", None, 5, EXPIRED)]
     assert group.apply(put_for(b"k00000", value=b"new")) is False
     group.pass_ms(1)
-    assert (len(group.store), changes[2:]) == (1, [(b"k00000", b"new")])
+    assert (len(group.store), changes[2:]) == (1, [(b"k00000", b"new", 6, 6)])
 
 
 def test_resolutions_that_search_large_ranges_for_overdue_keys_get_separate_entries() -> None:
@@ -134,7 +135,7 @@ def test_an_overdue_key_that_its_transaction_renews_never_expires() -> None:
     group.fsm.history.added = changes.extend
     group.pass_ms(2000)
     group.apply(Settle(((RESOLVE_COMMIT, TRANSACTION),)))
-    assert (changes, group.fsm.deadline_of(b"k")) == ([(b"k", b"new")], group.now_ms + 1000)
+    assert (changes, group.fsm.deadline_of(b"k")) == ([(b"k", b"new", 3, 3)], group.now_ms + 1000)
 
 
 def test_a_snapshot_replaces_unflushed_deadlines(tmp_path: Path) -> None:

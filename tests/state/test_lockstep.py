@@ -16,6 +16,7 @@ from madkv.wire.two_phase import QUERY_STATUS, RESOLVE_COMMIT, PreparedTransacti
 from madkv.wire.writes import ADD, DELETE, EXPIRE, GRANT, PREPARE, PUT, PUT_FOR, REFUSE, SWAP, TRANSACT, Writes
 from tests import SEED
 
+RAISE = RaiseLevel(LATEST)  # It draws a mark, which both paths must share.
 LOCKING = TransactionId(1, 1, 1)
 SESSIONS = range(2, 6)
 
@@ -57,7 +58,7 @@ def states(seed):
     random = Random(seed)
     limits = attrs.evolve(SESSION_LIMITS[LATEST], record_bytes_max=random.choice((1000, 2000, 10**6)))
     fsm = StateMachine(MemoryStore(), Ownership(1, (KeyRange(b"b", None),)), dict.fromkeys(SESSION_LIMITS, limits))
-    fsm.apply(1, 0, RaiseLevel(LATEST))
+    fsm.apply(1, 0, RAISE)
     last = {fsm.apply(index, 0, OpenSession(bytes([index]) * 16)): 1 for index in SESSIONS}
     for index in range(SESSIONS.stop, 200):
         outcomes = fsm.apply(index, 10 * index, draw_operation(random, last))

@@ -302,7 +302,7 @@ def test_a_prepared_transaction_keeps_the_lease_of_a_key(group: Group, expires: 
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_commit_record_outlives_its_session(group: Group, restarts: bool) -> None:
-    assert group.commit(read(b"a"), Change(b"a", b"2")) == Verdict()
+    assert group.commit(read(b"a"), Change(b"a", b"2")).is_done
     assert group.pairs()[b"a"] == b"2"
     commit_id = group.session, 1
     assert group.fsm.prepared.commit_records == {commit_id: [2, 7]}

@@ -9,11 +9,17 @@ from madkv.state.operations import OpenSession, WriteBatch
 from madkv.state.state_machine import StateMachine
 from madkv.state.watch_history import SCANNED_ENTRY_CHANGES_MAX, WatchHistory
 from madkv.storage.memory import MemoryStore
+from madkv.wire.versions import Event
 from madkv.wire.writes import DELETE, PUT, SWAP, Writes
 from tools.fixtures.writes import entry
 
 ALL = b"", None, 1 << 18
 KEYS = st.integers(0, 40).map(lambda number: b"%02d" % number)
+
+
+def event(key: bytes, value: bytes | None) -> Event:
+    """Return a change of a group that has no versions."""
+    return key, value, 0, 0
 
 
 def test_the_state_machine_records_its_changes() -> None:
@@ -26,12 +32,12 @@ def test_the_state_machine_records_its_changes() -> None:
     fsm.apply(4, 0, entry(DELETE, b"b"))
     writes = [(SWAP, 2, b"b", b"2"), (DELETE, 3, b"a", b""), (PUT, 4, b"c", b"3"), (PUT, 5, b"c", b"")]
     fsm.apply(5, 0, WriteBatch([Writes(1, 1, writes)]))
-    both = [(2, [(b"a", b"1")]), (5, [(b"b", b"2"), (b"a", None), (b"c", b"3"), (b"c", b"")])]
+    both = [(2, [event(b"a", b"1")]), (5, [event(b"b", b"2"), event(b"a", None), event(b"c", b"3"), event(b"c", b"")])]
     changes = fsm.history
     assert changes.after(0, *ALL) == (both, None)
     assert changes.after(2, *ALL) == (both[1:], None)
     assert changes.after(5, *ALL) == ([], None)
-    assert changes.after(0, b"b", b"c", 1 << 18) == ([(5, [(b"b", b"2")])], None)
+    assert changes.after(0, b"b", b"c", 1 << 18) == ([(5, [event(b"b", b"2")])], None)
     assert changes.count == 5
     fsm.restore(fsm.decode_rows([]), 7)
     assert (changes.horizon, changes.count, changes.size_bytes) == (7, 0, 0)
@@ -43,7 +49,7 @@ def test_the_oldest_entries_are_evicted() -> None:
     value = bytes(1 << 16)
     last = 3 * CHANGES_BYTES_MAX // len(value)
     for index in range(1, last + 1):
-        changes.add(index, [(b"key", value)])
+        changes.add(index, [event(b"key", value)])
         assert changes.size_bytes <= CHANGES_BYTES_MAX
     kept = []
     position: int | None = changes.horizon
@@ -57,29 +63,31 @@ def test_the_oldest_entries_are_evicted() -> None:
 def test_an_entry_too_large_for_a_response_clears_the_history() -> None:
     """Earlier entries must not be served as if nothing had followed them."""
     changes = WatchHistory()
-    changes.add(1, [(b"a", b"1")])
-    changes.add(2, [(b"%d" % number, bytes(1 << 20)) for number in range(2)])
+    changes.add(1, [event(b"a", b"1")])
+    changes.add(2, [event(b"%d" % number, bytes(1 << 20)) for number in range(2)])
     assert (changes.horizon, changes.count) == (2, 0)
-    changes.add(3, [(b"a", b"2")])
-    assert changes.after(2, *ALL) == ([(3, [(b"a", b"2")])], None)
+    changes.add(3, [event(b"a", b"2")])
+    assert changes.after(2, *ALL) == ([(3, [event(b"a", b"2")])], None)
 
 
 @pytest.mark.parametrize("size", [1, 1 << 10, 1 << 19, (1 << 20) - 100])
 def test_responses_are_bounded_and_never_split_an_entry(size: int) -> None:
     changes = WatchHistory()
-    entries = [(index, [(b"%d" % number, bytes(size)) for number in range(index % 2 + 1)]) for index in range(1, 16)]
+    entries = [
+        (index, [event(b"%d" % number, bytes(size)) for number in range(index % 2 + 1)]) for index in range(1, 16)
+    ]
     for each in entries:
         changes.add(*each)
     got = []
     position: int | None = 0
     while position is not None:
         found, position = changes.after(position, *ALL)
-        assert sum(len(key) + len(value or b"") for _, changed in found for key, value in changed) <= (
+        assert sum(len(key) + len(value or b"") for _, changed in found for key, value, _, _ in changed) <= (
             CHANGES_RESPONSE_BYTES_MAX
         )
         assert position is None or position == found[-1][0]
         got += found
-    expected = [each for each in entries if sum(len(value) for _, value in each[1]) < CHANGES_RESPONSE_BYTES_MAX]
+    expected = [each for each in entries if sum(len(value) for _, value, _, _ in each[1]) < CHANGES_RESPONSE_BYTES_MAX]
     assert got == [each for each in expected if each[0] > changes.horizon]
 
 
@@ -87,15 +95,15 @@ def test_a_response_scans_a_bounded_number_of_changes() -> None:
     """This holds even if no change matches, since a thousand watchers may reconnect after a leader change."""
     changes = WatchHistory()
     for index in range(1, 2 * CHANGES_SCANNED_MAX):
-        changes.add(index, [(b"a", b"")])
+        changes.add(index, [event(b"a", b"")])
     assert changes.after(0, b"b", None, 1 << 18) == ([], CHANGES_SCANNED_MAX)
     assert changes.after(CHANGES_SCANNED_MAX, b"b", None, 1 << 18) == ([], None)
 
 
 @given(st.lists(KEYS, min_size=SCANNED_ENTRY_CHANGES_MAX + 1, max_size=60), KEYS, KEYS)
 def test_a_large_entry_yields_the_changes_of_a_range_in_their_order(keys, start, before) -> None:
-    changed = [(key, b"%d" % number) for number, key in enumerate(keys)]
+    changed = [event(key, b"%d" % number) for number, key in enumerate(keys)]
     changes = WatchHistory()
     changes.add(1, changed)
-    wanted = [(key, value) for key, value in changed if start <= key < before]
+    wanted = [change for change in changed if start <= change[0] < before]
     assert changes.after(0, start, before, 1 << 18) == ([(1, wanted)] if wanted else [], None)
