@@ -6,6 +6,7 @@ from collections.abc import Callable
 from madkv.client.core.sync import sleep
 from madkv.client.twisted.client import TwistedClient
 from madkv.errors import MadKVError, TimedOut
+from madkv.model.advice import SOLE_VOTER_DAMAGED
 from madkv.model.ranges import KeyRange
 from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX
 from madkv.operate.backups.backup_file import Record
@@ -13,6 +14,7 @@ from madkv.operate.backups.consistent_read import read_once
 from madkv.operate.backups.remote_view import MOVED, ReadViewLost
 from tools.sim.world import World
 
+REPEATED = MOVED, SOLE_VOTER_DAMAGED
 MUST_HAPPEN = "backup: taken", "backup: waited for a moment", "backup: begun again"
 
 
@@ -24,7 +26,7 @@ async def back_up(world: World, new_client: Callable[[], TwistedClient]) -> dict
             pairs = await _attempt(world, client)
         except MadKVError as error:
             lacks_right = "is for operators" in str(error)  # until a partition has its first table of rights
-            if not (isinstance(error, (ReadViewLost, TimedOut)) or str(error) == MOVED or lacks_right):
+            if not (isinstance(error, (ReadViewLost, TimedOut)) or str(error) in REPEATED or lacks_right):
                 raise
             world.counts["backup: begun again"] += 1
             await sleep(client._driver, 0.5)
