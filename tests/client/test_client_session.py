@@ -325,6 +325,8 @@ LIFE_MS = 10_000
 class Store(dict[bytes, bytes]):
     """A store that records the effect of each write."""
 
+    exists = dict.__contains__
+
     def __init__(self) -> None:
         super().__init__()
         self.executed: Counter[bytes] = Counter()

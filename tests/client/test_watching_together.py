@@ -63,7 +63,7 @@ async def force_restart(group: Any) -> None:
         await wait_in_reactor(network, lambda: not group.watches.waiting)
         later = group.fsm.last_applied + 5
         await wait_in_reactor(network, lambda later=later: group.fsm.last_applied >= later)
-        group.fsm.history.clear(group.fsm.last_applied)
+        group.fsm.history.clear(group.fsm.last_applied, group.fsm.leases.token)
 
 
 @pytest.mark.gate
