@@ -10,9 +10,10 @@ import lmdb
 
 from madkv import BlockingClient
 from madkv.server.digests import RANGE_PAIRS
+from madkv.state.versions import HEAD_BYTES
 from madkv.storage.journal import JOURNAL_PREFIX
 from madkv.storage.meta_table import META_KEY
-from madkv.storage.records import TABLES, decode_meta, seal, unseal
+from madkv.storage.records import CHECKSUM_BYTES, TABLES, decode_meta, seal, unseal
 from madkv.storage.sums import TableSum, summand
 from tests.waiting import wait_until
 
@@ -56,7 +57,8 @@ def data_of(root: Path) -> Path:
 
 def flip_key(root):
     with data_of(root).open("r+b") as file, mmap.mmap(file.fileno(), 1 << 24) as data:
-        places = [each.start() for each in re.finditer(KEY + b".?" + re.escape(seal(KEY, b"1000")), data, re.DOTALL)]
+        found = re.finditer(KEY + b".?(.{%d}1000)" % (CHECKSUM_BYTES + HEAD_BYTES), data, re.DOTALL)
+        places = [each.start() for each in found if each[1] == seal(KEY, each[1][CHECKSUM_BYTES:])]
         assert places
         for place in places:
             data[place + len(KEY) - 1] ^= 0x40
@@ -76,6 +78,6 @@ def active_table(directory, table, *, write=False):
 def change_value(root):
     """Store another value with a valid checksum and a matching sum, as a bug or faulty memory could."""
     with active_table(data_of(root).parent, "pairs", write=True) as (txn, handle, table_sum):
-        new = seal(KEY, b"1")
+        new = seal(KEY, unseal(KEY, txn.get(KEY, db=handle))[:HEAD_BYTES] + b"1")
         old = txn.replace(KEY, new, db=handle)
         table_sum.add(txn, table_sum.get(txn), {KEY: summand(new) - summand(old)})

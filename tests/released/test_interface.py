@@ -42,6 +42,8 @@ def accepts_the_same_calls(then, now):
     # A required parameter may become optional.
     now = [bare if (bare := each.partition("=")[0]) in then else each for each in now]
     in_order = [each for each in then if not is_by_name(each)]
+    # A keyword-only parameter may also get a position, after the existing ones.
+    then = [bare if (bare := each.removeprefix("*, ")) in now else each for each in then]
     return (
         [each for each in now if not is_by_name(each)][: len(in_order)] == in_order
         and set(then) <= set(now)

@@ -562,7 +562,7 @@ def test_replicas_converge(steps: list[tuple[int, Operation]], restarted_every: 
         assert leases.attached.keys() <= steady.pairs().keys()
     copy: dict[bytes, bytes] = {}
     for _, changed in steady.fsm.history.after(0, b"", None, 1 << 20)[0]:
-        for key, value in changed:
+        for key, value, _, _ in changed:
             if value is None:
                 del copy[key]
             else:
