@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from tests.gateway.test_packages import node_project  # noqa: F401
 from tests.processes import ROOT, Process
 from tests.waiting import wait_until
 from tools.harness.gateway import running_gateway
@@ -61,7 +60,7 @@ def test_the_controller_prints_the_transcript_and_resumes_after_a_kill(machine, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", ["plaintext"], indirect=True)
-def test_the_node_loop_resumes_from_a_position_that_it_has_printed(machine, node_project, tmp_path):  # noqa: F811
+def test_the_node_loop_resumes_from_a_position_that_it_has_printed(machine, node_project, tmp_path):
     (code,) = re.findall(r"```javascript\n(.*?)```", (ROOT / "docs/use/redis.md").read_text(), re.S)
     script = node_project / "watch.mjs"
     with (

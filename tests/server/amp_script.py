@@ -105,14 +105,14 @@ async def main(host: str, port: str) -> None:
     key = b"amp-script"
     assert await call(Put, key=key, value=b"one") == {"found": False}
     assert await call(Put, key=key, value=b"two") == {"found": True}
-    assert await call(Get, key=key) == {"value": b"two", "version": None}
+    assert await call(Get, key=key) == {"value": b"two"}
     assert await call(Swap, key=key, value=BIG) == {"value": b"two"}
-    assert await call(Get, key=key) == {"value": BIG, "version": None}
+    assert await call(Get, key=key) == {"value": BIG}
     assert await call(Swap, key=key, value=b"") == {"value": BIG}
-    assert await call(Get, key=key) == {"value": b"", "version": None}
+    assert await call(Get, key=key) == {"value": b""}
     assert await call(Delete, key=key) == {"found": True}
     assert await call(Delete, key=key) == {"found": False}
-    assert await call(Get, key=key) == {"value": None, "version": None}
+    assert await call(Get, key=key) == {"value": None}
     assert await call(Swap, key=key, value=b"x") == {"value": None}
 
     assert await call(CompareAndSwap, key=key, value=b"y") == {"swapped": False}
@@ -158,7 +158,7 @@ async def main(host: str, port: str) -> None:
     await refused(call(Get, key=b"k" * 512), InvalidArgument)
     await refused(call(OpenSession, client_id=b"short"), InvalidArgument)
     await refused(call(StartTLS), amp.UnhandledCommand)
-    assert await call(Get, key=key) == {"value": None, "version": None}, "the connection survives all these errors"
+    assert await call(Get, key=key) == {"value": None}, "the connection survives all these errors"
     print("all is well", flush=True)
 
 

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from madkv.errors import Locked, Rejected
-from madkv.levels import VERSIONS_LEVEL, new_mark
+from madkv.levels import VERSIONS_LEVEL, mark_of
 from madkv.limits import MIB, TRANSACTION_READ_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.model.ranges import KeyRange
 from madkv.server.split.split_copy import Copy
@@ -19,7 +19,7 @@ from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, encode_com
 from madkv.wire.versions import ABSENT, NEXT, OLDEST, numbered_key
 from madkv.wire.writes import COMMIT, DELETE, EXPIRE, PREPARE, PUT, PUT_FOR, SWAP, TRANSACT
 from tests.state.driven_fsm import DrivenFSM
-from tests.state.test_split import ALL, EPOCH, MOVING, STAYING, TRANSACTION, Group
+from tests.state.split_groups import ALL, EPOCH, MOVING, STAYING, TRANSACTION, Group
 from tools.fixtures.writes import entry
 
 APPEND = Change(b"log/" + NEXT, b"event", is_stamped=True)
@@ -61,7 +61,7 @@ def append(group: DrivenFSM) -> object:
 # --- Versions ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("value", [b"", new_mark(), new_mark() + encode_number(7) + b"rest"], ids=len)
+@pytest.mark.parametrize("value", [b"", mark_of(b"other"), mark_of(b"other") + encode_number(7) + b"rest"], ids=len)
 def test_an_older_value_is_read_whole_even_if_it_looks_like_a_stored_one(value: bytes) -> None:
     group = DrivenFSM(VERSIONS_LEVEL - 1)
     put(group, b"k", value)
@@ -213,7 +213,7 @@ def test_a_split_keeps_versions_under_the_mark_of_its_target() -> None:
     source, target = Group(ALL, level=VERSIONS_LEVEL - 1), Group()
     tricky = target.fsm.pairs.mark + encode_number(7) + b"rest"
     put(source, b"old", tricky)
-    source.apply(RaiseLevel(VERSIONS_LEVEL))
+    source.apply(RaiseLevel(VERSIONS_LEVEL, mark_of(b"other")))
     version = put(source, b"new")
     hand_over(source, target)
     assert [target.fsm.get_versioned(key) for key in (b"old", b"new")] == [(tricky, OLDEST), (b"v", version)]

@@ -11,7 +11,7 @@ from typing import Any
 import lmdb
 import pytest
 
-from madkv.levels import LATEST, LEVEL_KEY, VERSIONS_LEVEL, encode_level, new_mark
+from madkv.levels import LATEST, LEVEL_KEY, VERSIONS_LEVEL, encode_level, mark_of
 from madkv.operate.check import facts
 from madkv.operate.rows import rows_of
 from madkv.raft.messages import HardState
@@ -479,7 +479,7 @@ def store_of(path: Path, node: str, rows: dict[bytes, bytes | None]) -> None:
 SESSION = encode_session(b"i" * 16, 1, 5, True)
 
 
-VERSIONED = {LEVEL_KEY: encode_level(VERSIONS_LEVEL), MARK_KEY: new_mark()}
+VERSIONED = {LEVEL_KEY: encode_level(VERSIONS_LEVEL), MARK_KEY: mark_of(b"other")}
 FIRST_TOMBSTONES = b"x" + bytes(9)
 
 

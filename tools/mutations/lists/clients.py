@@ -37,7 +37,7 @@ MUTATIONS: ByTitle = {
     "an exception that a transaction loses": [
         (
             "a transaction is retried after a signal handler's exception",
-            "coordination/transactions.py",
+            "coordination/attempts.py",
             [("is_final or is_from_signal_handler(error)", "is_final")],
         ),
         (
