@@ -3,6 +3,7 @@
 import pytest
 from pytest_twisted import ensureDeferred
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
 
 from madkv import Abandoned, ElectionService, FollowService, InvalidArgument
 from madkv.client.coordination.following import IDLE_POLLS
@@ -85,6 +86,21 @@ class FollowTests(OnAClock):
         self.write(**{f"k{letter}{number}": "" for letter in "ab" for number in range(6)})
         self.assertPending(self.follow(expand))
         self.assertEqual([12, 12], [self.result(self.other.count(prefix=each)) for each in ("large/", "own/")])
+
+    def test_a_backlog_is_handled_beside_a_writer_of_the_same_key(self):
+        """The slow function fits into a turn once, but not for all changes together."""
+
+        async def count(txn, change):
+            txn.put("total", str(int(await txn.get("total") or 0) + 1))
+            await deferLater(self.clock, 0.01)
+
+        self.write(**{f"k{number}": "" for number in range(150)})
+        self.follow(count)
+        for _ in range(100):
+            self.other.add("total", 1000)
+            for _ in range(10):
+                self.advance(0.01)
+        self.assertEqual(151, int(self.result(self.other.get("total"))) % 1000)
 
     def test_the_function_sees_the_ordered_keys_and_versions_of_earlier_changes(self):
         async def count(txn, change):
