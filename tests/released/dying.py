@@ -44,7 +44,7 @@ def install(marks: Path) -> None:
             die(store, "layout-raised")
 
     def write_and_die(store: DurableStorage, batch: Any) -> None:
-        has_level = any(each.kind is EntryKind.LEVEL and decode_raise(each.payload) == FLOOR for each in batch.entries)
+        has_level = FLOOR in [decode_raise(each.payload)[0] for each in batch.entries if each.kind is EntryKind.LEVEL]
         with writing:  # Otherwise another node could die between this one's commit and its mark.
             if has_level:
                 die(store, "before-level")
