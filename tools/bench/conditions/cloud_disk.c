@@ -6,9 +6,9 @@
  * 256 KiB. An O_DSYNC write arrives as a write and a sync. A sync returns when the model has completed its file's
  * writes; nothing is really synced. A read counts as one I/O per 256 KiB, and then takes READ_SECONDS; if that is 0,
  * reads are free. Those of the parent process are always free, so that it can prepare the page cache quickly.
- * statfs reports the number of reads so far as f_files.
+ * statfs reports the number of reads so far as f_files, and that of writes as f_ffree.
  *
- * The model is generous: 0.1 s of I/O may come as a burst, and reads and each file always get half of the disk.
+ * The reads and all files share one queue. After a pause, 0.1 s of I/O may come as a burst.
  */
 #define _GNU_SOURCE
 #define FUSE_USE_VERSION 312
@@ -31,10 +31,10 @@
 static struct stream {
     double done_at;
     off_t end, run_bytes; /* the latest run of adjacent writes */
-} streams[FILES], reading, *stream_of_descriptor[65536];
+} streams[FILES], *stream_of_descriptor[65536];
 
 static double sync_seconds, read_seconds, iops, busy_until;
-static unsigned long reads;
+static unsigned long reads, writes;
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
 typedef struct fuse_file_info file_info;
@@ -55,17 +55,15 @@ static void sleep_until(double time) {
 }
 
 /* Queue some I/O, with the lock held. Return when it will be complete. */
-static double charge(struct stream *stream, double ios, size_t size) {
-    double time = now(), cost = fmax(ios / iops, size / BYTES_PER_SECOND);
-    busy_until = fmax(busy_until, time - BURST_SECONDS) + cost;
-    return stream->done_at = fmax(time, fmin(busy_until, fmax(time, stream->done_at) + 2 * cost));
+static double charge(double ios, size_t size) {
+    return busy_until = fmax(busy_until, now() - BURST_SECONDS) + fmax(ios / iops, size / BYTES_PER_SECOND);
 }
 
 static int on_read(const char *path, char *data, size_t size, off_t at, file_info *file) {
     int is_free = !read_seconds || fuse_get_context()->pid == getppid();
     pthread_mutex_lock(&lock);
     reads += ios_for(size);
-    double done_at = is_free ? 0 : charge(&reading, ios_for(size), size) + read_seconds;
+    double done_at = is_free ? 0 : fmax(now(), charge(ios_for(size), size)) + read_seconds;
     pthread_mutex_unlock(&lock);
     int count = result(pread(file->fh, data, size, at));
     posix_fadvise(file->fh, at, size, POSIX_FADV_DONTNEED); /* It is cached above this file system. */
@@ -76,6 +74,7 @@ static int on_read(const char *path, char *data, size_t size, off_t at, file_inf
 static int on_statfs(const char *path, struct statvfs *facts) {
     int status = result(statvfs(".", facts));
     facts->f_files = reads;
+    facts->f_ffree = writes;
     return status;
 }
 
@@ -83,7 +82,8 @@ static int on_write(const char *path, const char *data, size_t size, off_t at, f
     struct stream *stream = stream_of_descriptor[file->fh];
     pthread_mutex_lock(&lock);
     if (at != stream->end) stream->run_bytes = 0;
-    charge(stream, ios_for(stream->run_bytes + size) - ios_for(stream->run_bytes), size);
+    writes++;
+    stream->done_at = charge(ios_for(stream->run_bytes + size) - ios_for(stream->run_bytes), size);
     stream->run_bytes += size;
     stream->end = at + size;
     pthread_mutex_unlock(&lock);

@@ -2,8 +2,9 @@
 
 import hashlib
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import cycle
+from statistics import median
 from typing import Any
 
 import attrs
@@ -91,7 +92,8 @@ class Load:
                     raise IncorrectResponse(f"a value of {VALUE_BYTES} bytes was read as {len(value)} bytes")
             else:
                 size = VALUE_BYTES * (calls.value_bytes_max / VALUE_BYTES) ** self._random.random()
-                exists = await client.put(key, bytes(int(size)), *[TTL_SECONDS] * calls.has_ttl)
+                value = self._random.randbytes(8).ljust(int(size), b"\0")  # A store could skip an equal value.
+                exists = await client.put(key, value, *[TTL_SECONDS] * calls.has_ttl)
         except RpcError:
             self._failed += 1
             self._client = None if self._client is client else self._client
@@ -100,8 +102,16 @@ class Load:
             raise IncorrectResponse(f"the stored key {key!r} was reported missing")
 
 
+def median_of(runs: Sequence[Figures]) -> Figures:
+    """Return the median of each figure of several runs, and their total of failed and unfinished calls."""
+    latencies = {name: median(each["latency_us"][name] for each in runs) for name in ("p50", "p99", "max")}
+    totals = {name: sum(each[name] for each in runs) for name in ("failed", "unfinished")}
+    return {"throughput": median(each["throughput"] for each in runs), "latency_us": latencies, **totals}
+
+
 def cells_of(figures: Figures, elections: int, *notes: str) -> list[str]:
     """Return the cells of a row's results."""
     problems = [f"{figures[name]:,} {name}" for name in ("failed", "unfinished") if figures[name]]
-    latencies = [f"{figures['latency_us'][name] / 1000:,.0f}" for name in ("p50", "p99", "max")]
+    p50, p99, longest = (figures["latency_us"][name] / 1000 for name in ("p50", "p99", "max"))
+    latencies = f"{p50:,.1f}", f"{p99:,.0f}", f"{longest:,.0f}"
     return [f"{figures['throughput']:,.0f}", *latencies, str(elections), ", ".join([*problems, *notes])]

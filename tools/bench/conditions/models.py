@@ -16,6 +16,7 @@ from tools.harness.service import POLL_SECONDS, ServiceError
 
 SYNC_SECONDS, READ_SECONDS, IOPS = 0.002, 0.0007, 3000
 MACHINES = 3
+QUIET_WAIT_SECONDS_MAX = 120
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 
 
@@ -81,6 +82,17 @@ def in_memory(scratch: Path) -> Iterator[Path]:
 def reads_of(directory: Path) -> int:
     """Return how many reads a modelled disk has served."""
     return os.statvfs(directory).f_files
+
+
+def wait_until_quiet(directories: Sequence[Path]) -> None:
+    """Wait until none of these modelled disks has been written to for a second. Raises ServiceError."""
+    before = None
+    for _ in range(QUIET_WAIT_SECONDS_MAX):
+        if (writes := [os.statvfs(each).f_ffree for each in directories]) == before:
+            return
+        before = writes
+        time.sleep(1)
+    raise ServiceError("an idle store keeps writing to its disk")
 
 
 class Wire:
