@@ -137,11 +137,11 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual((box[b"_answer"], box[b"changes"], self.factory.watches.waiting), (b"102", b"", 1))
         self.assertEqual(box[b"position"], self.factory.watches.position)
 
-    @pytest.mark.gate
     def test_a_response_reports_whether_there_is_more(self) -> None:
         """Otherwise a client could mistake a partial response for a complete one."""
         position = self.begin(b"a", b"b")
-        for number in range(CHANGES_SCANNED_MAX):
+        self.factory.fsm.history.scanned_max = 8
+        for number in range(8):
             self.put(b"c%d" % number)
         self.put(b"a")
         box = self.watch(position, b"a", b"b", 0)

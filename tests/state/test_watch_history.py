@@ -1,5 +1,7 @@
 """The history of changes that a replica keeps for watchers."""
 
+from random import Random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -92,12 +94,39 @@ def test_responses_are_bounded_and_never_split_an_entry(size: int) -> None:
 
 
 def test_a_response_scans_a_bounded_number_of_changes() -> None:
-    """This holds even if no change matches, since a thousand watchers may reconnect after a leader change."""
     changes = WatchHistory()
     for index in range(1, 2 * CHANGES_SCANNED_MAX):
-        changes.add(index, [event(b"a", b"")])
-    assert changes.after(0, b"b", None, 1 << 18) == ([], CHANGES_SCANNED_MAX)
-    assert changes.after(CHANGES_SCANNED_MAX, b"b", None, 1 << 18) == ([], None)
+        changes.add(index, [event(b"a" if index % 16 else b"b", b"")])
+    found, last = changes.after(0, b"b", None, 1 << 18)
+    assert (len(found), last) == (CHANGES_SCANNED_MAX // 16, CHANGES_SCANNED_MAX)
+    assert changes.after(last, b"b", None, 1 << 18)[1] is None
+
+
+def test_a_watch_passes_over_unrelated_entries_in_few_steps() -> None:
+    """Thousands of watchers may reconnect after a leader change."""
+    changes = WatchHistory()
+    for index in range(1, 20_000):
+        changes.add(index, [event(b"b" if index == 9999 else b"%c%d" % (b"ac"[index % 2], index), b"")])
+    changes.scanned_max = 150
+    assert changes.after(2, b"b", b"c", 1 << 18) == ([(9999, [event(b"b", b"")])], None)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_skipping_runs_misses_no_change_while_entries_are_evicted(seed: int) -> None:
+    random, changes, added = Random(seed), WatchHistory(), []
+    changes.bytes_max = 200_000
+    for index in range(2, 6000, 2):
+        added.append((index, [event(b"%03d" % random.randrange(1000), b"") for _ in range(random.randint(1, 2))]))
+        changes.add(*added[-1])
+        if index % 50 == 0:
+            after, first = random.randint(changes.horizon, index), random.randrange(1000)
+            start, before = b"%03d" % first, random.choice([b"%03d" % min(999, first + 1), b"%03d~" % first, None])
+            within = [
+                (at, [each for each in changed if start <= each[0] < (before or b"~")])
+                for at, changed in added[after // 2 :]
+            ]
+            assert changes.after(after, start, before, 1 << 18) == ([each for each in within if each[1]], None)
+    assert changes.horizon > 3000
 
 
 @given(st.lists(KEYS, min_size=SCANNED_ENTRY_CHANGES_MAX + 1, max_size=60), KEYS, KEYS)
