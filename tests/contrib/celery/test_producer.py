@@ -13,7 +13,7 @@ from kombu.transport import redis
 
 from madkv import BlockingClient, InvalidArgument, OutOfSpace
 from madkv.contrib import common
-from madkv.contrib.celery import TooLarge, access
+from madkv.contrib.celery import TooLarge, access, results
 from madkv.contrib.celery.access import parse_url
 from madkv.contrib.connection import Guard
 from tests.certified import Certificates
@@ -112,6 +112,21 @@ def test_an_error_names_celerys_own_data_if_that_is_too_large(madkv_store: Block
         app.backend.mark_as_done("extended", half, Context(args=[half]))
     app.backend.mark_as_failure("deep", ValueError(), traceback=2 * half)
     assert "traceback" in str(app.AsyncResult("deep").result)
+
+
+def test_a_wait_for_a_large_group_reads_few_results_until_most_are_ready(
+    madkv_store: BlockingClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(results, "POLLED_TASKS", 10)
+    monkeypatch.setattr(results, "polls", lambda timeout, interval: iter([None] * 2))
+    backend, tasks, asked = app_at().backend, [f"task-{number}" for number in range(95)], []
+    mget = backend.mget
+    monkeypatch.setattr(backend, "mget", lambda keys: asked.extend(keys) or mget(keys))
+    assert not list(backend.get_many(tasks))
+    assert len(set(asked)) == len(asked) == 20, "each round reads other tasks"
+    for task in tasks[1:]:
+        backend.mark_as_done(task, task)
+    assert {task: meta["result"] for task, meta in backend.get_many(tasks)} == {task: task for task in tasks[1:]}
 
 
 @pytest.mark.parametrize(("sent", "listed"), [(18_000, 18_000), (20_000, 0)])
