@@ -6,10 +6,12 @@ The pytest fixtures and `madkv.contrib.testing` are built on this.
 import copyreg
 import multiprocessing
 import os
+import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from madkv.client.base import redirect_default_clients
@@ -17,7 +19,8 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
 from madkv.host.ports import free_ports
 from madkv.host.posix import require_posix
-from madkv.model.addresses import ADDRESS_VARIABLE
+from madkv.model.addresses import ADDRESS_VARIABLE, parse_address
+from madkv.model.backoff import POLL_SECONDS_MIN
 
 START_SECONDS_MAX = 30.0
 SERVER = """
@@ -97,11 +100,13 @@ def running_server() -> Iterator[str]:
     """Run an in-memory server without TLS on a free port, and yield its address. Raises Rejected on Windows."""
     require_posix("MadKV's test server")
     address, parent = f"127.0.0.1:{free_ports(1)[0]}", os.getpid()
-    python = [sys.executable, "-P"]  # the project's modules must not shadow the standard library's
+    # The project's modules must not shadow the standard library's. Lazy imports shorten the start from Python 3.15.
+    python = [sys.executable, "-P", "-X", "lazy_imports=all"]
     command = [*python, "-c", SERVER % parent, "-n", "--pidfile=", "madkv-server", "--in-memory", "--listen", address]
     with _environment(_WITHOUT_TLS):
         server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     try:
+        _wait_for_port(address, server)
         with (
             _environment(_WITHOUT_TLS),
             BlockingClient(address, timeout=START_SECONDS_MAX, notice=lambda line: None) as store,
@@ -112,6 +117,15 @@ def running_server() -> Iterator[str]:
         if os.getpid() == parent:  # a forked child must leave its parent's server running
             server.kill()
             server.wait()
+
+
+def _wait_for_port(address: str, server: subprocess.Popen[bytes]) -> None:
+    """Wait until the server listens or exits. A client would notice that late, because it backs off."""
+    deadline = time.monotonic() + START_SECONDS_MAX
+    while server.poll() is None and time.monotonic() < deadline:
+        with suppress(OSError), socket.create_connection(parse_address(address)):
+            return
+        time.sleep(POLL_SECONDS_MIN)
 
 
 def _pickle_with_redirection(authkey: bytes) -> tuple[Any, ...]:
