@@ -34,6 +34,11 @@ class Batch:
     merged_rows: int = 0
 
     @property
+    def is_append(self) -> bool:
+        """Whether this has entries, and nothing else."""
+        return bool(self.entries) and self.hard_state is None and self.compact_to is None and not self.is_part_of_flush
+
+    @property
     def is_part_of_flush(self) -> bool:
         """Whether this begins or continues a flush."""
         return self.applied_index is not None or self.merged_rows > 0

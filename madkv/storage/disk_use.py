@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from madkv.raft.messages import Entry
 from madkv.storage.batch import Batch
 from madkv.storage.data_file import SIZE_CHECK_BYTES, table_bytes
 from madkv.storage.reader import Reader
@@ -31,7 +32,7 @@ def measure_use(txn: Reader, tables: Tables, generation: int, used: int, page_by
     return DiskUse(free_pages, states[generation], states[1 - generation], others)
 
 
-def growth_max(batch: Batch, removed: int, page_bytes: int) -> int:
+def growth_max(batch: Batch, appended: list[Entry], removed: int, page_bytes: int) -> int:
     """Return an upper bound on the bytes that a commit adds to the file. For a flush, return a value that forces a size
     check instead.
 
@@ -40,6 +41,6 @@ def growth_max(batch: Batch, removed: int, page_bytes: int) -> int:
     if batch.is_part_of_flush:
         return SIZE_CHECK_BYTES
     payload_bytes = 0
-    for entry in batch.entries:
+    for entry in appended:
         payload_bytes += len(entry.payload)
-    return (COMMIT_PAGES + (len(batch.entries) + removed) * RECORD_PAGES) * page_bytes + 2 * payload_bytes
+    return (COMMIT_PAGES + (len(appended) + removed) * RECORD_PAGES) * page_bytes + 2 * payload_bytes

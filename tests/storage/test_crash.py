@@ -19,7 +19,7 @@ from tools.storage.recording import Disk, Event, build, events
 from tools.storage.workload import FIRST_CONFIGURATION, Chunk, Workload, differences, facts, take
 from tools.storage.writer import MUTATION_VARIABLE
 
-IMAGES = 150
+IMAGES = 100
 KILLS = 4
 TWIN_CRASHES = 100
 
@@ -34,8 +34,9 @@ def recorder() -> Iterator[Path]:
 
 
 @pytest.mark.gate
-def test_acknowledged_commits_survive_every_crash(recorder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    status = crash.run(IMAGES, seed=1, first=0)
+@pytest.mark.parametrize("seed", [1, 4], ids=["mostly flushes", "mostly appends"])
+def test_acknowledged_commits_survive_every_crash(recorder: Path, capsys: pytest.CaptureFixture[str], seed) -> None:
+    status = crash.run(IMAGES, seed, first=0)
     assert status == 0, capsys.readouterr().out
 
 
@@ -45,6 +46,13 @@ def test_a_missing_sync_is_detected(recorder: Path, tmp_path: Path, mistake: str
     """With LMDB's `sync` off nothing is synced; with `metasync` off the meta page is not."""
     assert record(recorder, tmp_path, 1, 60, **{MUTATION_VARIABLE: mistake}).returncode == 0
     assert any(wrong for _, wrong in check_images(tmp_path, 1, range(40)))
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("mistake", ["front-sync", "repeat"])
+def test_a_mistake_in_the_front_log_is_detected(recorder: Path, tmp_path: Path, mistake: str) -> None:
+    assert record(recorder, tmp_path, 3, 60, **{MUTATION_VARIABLE: mistake}).returncode == 0
+    assert any(wrong for _, wrong in check_images(tmp_path, 3, range(200)))
 
 
 @pytest.mark.gate
@@ -62,7 +70,8 @@ def test_the_recording_captures_every_write(recorder: Path, tmp_path: Path) -> N
     assert record(recorder, tmp_path, 2, 80).returncode == 0
     disk = Disk()
     for event in events(tmp_path / "recording"):
-        disk.take(event)
+        if event.file == DATA_FILE:
+            disk.take(event)
     assert disk.unsynced == {}
     data = (tmp_path / "store" / DATA_FILE).read_bytes()
     assert data == bytes(disk.synced).ljust(len(data), b"\0")

@@ -179,9 +179,7 @@ class Group:
     def _new_replica(self, number: int, root: Path, cleanup: ExitStack) -> Replica:
         member, reactor = Member(number, bytes([number]) * 16), self._scheduler.reactors[REPLICAS[number]]
         directory = Directory(root / str(number), "cluster", "node", member.disk)
-        store = cleanup.enter_context(
-            closing(DurableStorage(directory, configuration(*REPLICAS), sync=False, shares=8))
-        )
+        store = cleanup.enter_context(closing(DurableStorage(directory, configuration(*REPLICAS), shares=8)))
         pairs = OverlaidPairs(store)
         replica = unobserved_replica(
             member, store, pairs, disk=SteppedDisk(reactor), clock=reactor, send=self._send, draw=lambda n: 0,

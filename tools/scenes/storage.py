@@ -21,7 +21,7 @@ from madkv.levels import FLOOR
 from madkv.raft.log import RaftLog
 from madkv.raft.messages import Entry, EntryKind
 from madkv.storage.batch import Batch, Table
-from madkv.storage.directory.directory import DATA_FILE, IDENTITY_FILE, read_identity
+from madkv.storage.directory.directory import IDENTITY_FILE, read_identity
 from madkv.storage.durable import DurableStorage
 from madkv.storage.snapshot import PAIRS, records_of
 from tools.common.entry_point import need_linux
@@ -30,7 +30,7 @@ from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.trace.describe import shown, span
 from tools.sim.trace.events import Kind
 from tools.storage.crash import Lost, check_directory, expected_of, record
-from tools.storage.recording import Disk, build, events, write_image
+from tools.storage.recording import Disks, Images, build, events, write_images
 from tools.storage.workload import FIRST_CONFIGURATION, Chunk, Step, Workload, take
 from tools.storage.writer import open_store
 
@@ -61,10 +61,10 @@ def power_is_cut(sandbox: Sandbox) -> None:
     directory = sandbox.path / "image"
     workload = Workload(sandbox.seed)
     try:
-        for acknowledged, image, length in _crash_images(sandbox.path / "recording"):
+        for acknowledged, files in _crash_images(sandbox.path / "recording"):
             directory.mkdir()
             copy(sandbox.path / "store" / IDENTITY_FILE, directory)
-            write_image(directory / DATA_FILE, image, length)
+            write_images(directory, files)
             try:
                 wrong = reader.submit(_find_violation, directory, sandbox.seed, acknowledged).result()
             except BrokenProcessPool:
@@ -78,14 +78,14 @@ def power_is_cut(sandbox: Sandbox) -> None:
     _tell_steps(sandbox, workload, STEPS)
 
 
-def _crash_images(recording: Path) -> Iterator[tuple[int, bytes, int]]:
-    """Yield the acknowledged step count and the surviving file, after each sync and each acknowledgement."""
-    disk = Disk()
+def _crash_images(recording: Path) -> Iterator[tuple[int, Images]]:
+    """Yield the acknowledged step count and the surviving files, after each sync and each acknowledgement."""
+    disk = Disks()
     for event in events(recording):
         disk.take(event)
         if (disk.acknowledged or 0) >= STEPS_FIRST and (event.durable or event.type in (b"s", b"a")):
             assert disk.acknowledged is not None
-            yield disk.acknowledged, bytes(disk.synced), disk.lengths[0]
+            yield disk.acknowledged, disk.synced()
 
 
 def _tell_steps(sandbox: Sandbox, workload: Workload, acknowledged: int) -> None:

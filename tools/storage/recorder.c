@@ -1,18 +1,20 @@
-/* LD_PRELOAD library that records a process's writes to one file, and injects sync failures.
+/* LD_PRELOAD library that records a process's writes to a store's files, and injects sync failures.
 
-   MADKV_DATA_FILE   the file to watch
+   MADKV_DATA_FILE   the file to watch, together with the front log beside it
    MADKV_RECORDING   the output file; nothing is recorded if unset
    MADKV_FAIL_SYNC   the n-th sync and all later ones fail with EIO. A write through an O_DSYNC or O_SYNC descriptor
                      counts as a sync, because LMDB writes its meta page that way
    MADKV_FAIL_WRITES if set, a write that fails this way still reaches the file
 
-   Record layout: type (1 byte), durable flag (1), offset or file length (8), payload length (8), payload.
+   Record layout: type (1 byte), file (1), durable flag (1), offset or file length (8), payload length (8), payload.
    Types: w write, t truncate, s sync. Raw system calls are used, so that nothing is recorded twice. */
 
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
@@ -23,7 +25,7 @@
 
 struct __attribute__((packed)) event {
     char type;
-    uint8_t durable;
+    uint8_t file, durable;
     uint64_t at, length;
 };
 
@@ -39,16 +41,26 @@ __attribute__((constructor)) static void begin(void) {
     failing_writes = getenv("MADKV_FAIL_WRITES") != NULL;
 }
 
+/* Return 1 for the data file, 2 or 3 for a file of the front log, and otherwise 0. */
 static int is_data(const struct stat *found) {
-    const char *path = getenv("MADKV_DATA_FILE");
-    struct stat data;
-    return path && stat(path, &data) == 0 && data.st_dev == found->st_dev && data.st_ino == found->st_ino;
+    const char *data = getenv("MADKV_DATA_FILE");
+    char path[PATH_MAX];
+    struct stat watched;
+    for (int file = 1; data && file <= 3; file++) {
+        if (file == 1)
+            snprintf(path, sizeof path, "%s", data);
+        else
+            snprintf(path, sizeof path, "%.*s/front.%d.mdb", (int)(strrchr(data, '/') - data), data, file - 2);
+        if (stat(path, &watched) == 0 && watched.st_dev == found->st_dev && watched.st_ino == found->st_ino)
+            return file;
+    }
+    return 0;
 }
 
 static int is_data_fd(int fd) {
     int saved = errno;
     struct stat found;
-    int is = fstat(fd, &found) == 0 && S_ISREG(found.st_mode) && is_data(&found);
+    int is = fstat(fd, &found) == 0 && S_ISREG(found.st_mode) ? is_data(&found) : 0;
     errno = saved;
     return is;
 }
@@ -65,16 +77,16 @@ static void put(const void *data, size_t length) {
     errno = saved;
 }
 
-static void note(char type, int durable, uint64_t at, uint64_t length) {
-    struct event event = {type, durable, at, length};
+static void note(char type, int file, int durable, uint64_t at, uint64_t length) {
+    struct event event = {type, file, durable, at, length};
     if (recording >= 0)
         put(&event, sizeof event);
 }
 
-static void note_write(int durable, const struct iovec *parts, int count, off_t at, ssize_t done) {
+static void note_write(int file, int durable, const struct iovec *parts, int count, off_t at, ssize_t done) {
     if (recording < 0 || done <= 0)
         return;
-    note('w', durable, at, done);
+    note('w', file, durable, at, done);
     for (int i = 0; i < count && done > 0; i++) {
         size_t part = parts[i].iov_len < (size_t)done ? parts[i].iov_len : (size_t)done;
         put(parts[i].iov_base, part);
@@ -94,7 +106,7 @@ static ssize_t write_parts(int fd, const struct iovec *parts, int count, off_t a
     ssize_t done = -1;
     if (!fails || failing_writes) {
         done = moves ? syscall(SYS_writev, fd, parts, count) : syscall(SYS_pwritev, fd, parts, count, at, 0);
-        note_write(durable && !fails, parts, count, at, done);
+        note_write(is_data_fd(fd), durable && !fails, parts, count, at, done);
     }
     if (fails) {
         errno = EIO;
@@ -123,7 +135,7 @@ ssize_t pwritev64(int, const struct iovec *, int, off_t) __attribute__((alias("p
 int ftruncate(int fd, off_t length) {
     int result = syscall(SYS_ftruncate, fd, length);
     if (result == 0 && is_data_fd(fd))
-        note('t', 0, length, 0);
+        note('t', is_data_fd(fd), 0, length, 0);
     return result;
 }
 
@@ -131,7 +143,7 @@ int truncate(const char *path, off_t length) {
     int result = syscall(SYS_truncate, path, length);
     struct stat found;
     if (result == 0 && stat(path, &found) == 0 && is_data(&found))
-        note('t', 0, length, 0);
+        note('t', is_data(&found), 0, length, 0);
     return result;
 }
 
@@ -147,7 +159,7 @@ static int sync_fd(int fd, long call) {
     }
     int result = syscall(call, fd);
     if (result == 0)
-        note('s', 0, 0, 0);
+        note('s', is_data_fd(fd), 0, 0, 0);
     return result;
 }
 
@@ -157,6 +169,6 @@ int fdatasync(int fd) { return sync_fd(fd, SYS_fdatasync); }
 
 /* LMDB calls msync only after writing through its map. Such writes cannot be recorded, so flag them. */
 int msync(void *address, size_t length, int flags) {
-    note('m', 0, 0, 0);
+    note('m', 1, 0, 0, 0);
     return syscall(SYS_msync, address, length, flags);
 }

@@ -13,12 +13,17 @@ from random import Random
 
 import attrs
 
+from madkv.storage.directory.directory import DATA_FILE, FRONT_FILES
+from madkv.storage.front_log import FILE_BYTES
 from tools.common import preload
 
 RECORDING_VARIABLE = "MADKV_RECORDING"
 PAGE_BYTES = 4096
 SECTOR_BYTES = 512
-_EVENT = struct.Struct("<cBQQ")
+FILES = DATA_FILE, *FRONT_FILES
+Images = dict[str, tuple[bytearray, int]]
+"""The contents and the length of each file."""
+_EVENT = struct.Struct("<cBBQQ")
 _ACKNOWLEDGED = b"a"
 _SOURCE = Path(__file__).with_name("recorder.c")
 
@@ -35,7 +40,7 @@ def environment(library: Path, data_file: Path, **more: str) -> dict[str, str]:
 
 def acknowledgement(count: int) -> bytes:
     """Return the record that the writer appends once `count` steps are acknowledged."""
-    return _EVENT.pack(_ACKNOWLEDGED, 0, count, 0)
+    return _EVENT.pack(_ACKNOWLEDGED, 1, 0, count, 0)
 
 
 @attrs.frozen
@@ -46,18 +51,19 @@ class Event:
     durable: bool
     at: int
     data: bytes
+    file: str = DATA_FILE
 
 
 def events(path: Path) -> Iterator[Event]:
     """Yield all records in chronological order."""
     with open(path, "rb") as file:
         while head := file.read(_EVENT.size):
-            kind, durable, at, length = _EVENT.unpack(head)
-            yield Event(kind, bool(durable), at, file.read(length))
+            kind, number, durable, at, length = _EVENT.unpack(head)
+            yield Event(kind, bool(durable), at, file.read(length), FILES[number - 1])
 
 
 class Disk:
-    """A model of the data file: its durable contents, and the writes since the last sync."""
+    """A model of one file: its durable contents, and the writes since the last sync."""
 
     def __init__(self) -> None:
         self.synced = bytearray()
@@ -128,6 +134,37 @@ class Disk:
         length = random.choice(self.lengths)
         del image[length:]
         return image, length
+
+
+class Disks:
+    """A Disk for each file of a store."""
+
+    def __init__(self) -> None:
+        self.files = {name: Disk() for name in FILES}
+
+    @property
+    def acknowledged(self) -> int | None:
+        """The number of acknowledged steps."""
+        return self.files[DATA_FILE].acknowledged
+
+    def take(self, event: Event) -> None:
+        """Apply one recorded event."""
+        self.files[event.file].take(event)
+
+    def images(self, random: Random) -> Images:
+        """Return one possible crash image of each file."""
+        return {name: disk.image(random) for name, disk in self.files.items()}
+
+    def synced(self) -> Images:
+        """Return the files without any write since their last sync."""
+        return {name: (disk.synced.copy(), disk.lengths[0]) for name, disk in self.files.items()}
+
+
+def write_images(directory: Path, images: Images) -> None:
+    """Write a store's files. Those of the front log have a fixed length, from a preallocation that is not recorded."""
+    for name, (image, length) in images.items():
+        if name == DATA_FILE or length:
+            write_image(directory / name, image, length if name == DATA_FILE else FILE_BYTES)
 
 
 def write_image(path: Path, image: bytes | bytearray, length: int) -> None:

@@ -134,6 +134,7 @@ class Workload:
     def __init__(self, seed: int) -> None:
         self._random = Random(f"storage/{seed}")
         self._has_long_entries = seed % 2 == 0
+        self._mostly_appends = seed % 5 >= 3  # Long runs of them fill the front log.
         self._term = 1
         self._incoming: list[Chunk | SnapshotHead] = []
         self.model = FakeStorage(FakeDisk(), FIRST_CONFIGURATION)
@@ -164,6 +165,9 @@ class Workload:
 
     def _batch(self) -> Batch:
         random, model = self._random, self.model
+        if self._mostly_appends and model.hard_state.term >= self._term and random.random() < 0.85:
+            indexes = range(model.last_index + 1, model.last_index + random.choice((2, 2, 3, 13)))
+            return Batch(entries=tuple(map(self._entry, indexes)))
         hard_state = None
         if random.random() < 0.1:
             self._term += 1

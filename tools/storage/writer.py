@@ -7,26 +7,29 @@ Steps up to the last CRASHED_AT were executed by earlier processes, and are skip
 on a storage failure, with one line on stderr and status 1.
 
 MADKV_STORAGE_MISTAKE selects a mutation that the crash test must detect: `sync` or `metasync` disables that LMDB
-option.
+option, `front-sync` the front log's sync, and `repeat` its copy of the previous record.
 """
 
 import os
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import lmdb
 
 from madkv.errors import MadKVError
-from madkv.levels import LATEST
+from madkv.levels import FLOOR, LATEST
 from madkv.storage import data_file, durable
 from madkv.storage.directory.directory import Directory
 from madkv.storage.durable import DurableStorage
+from madkv.storage.front_log import FrontLog
 from tools.storage.recording import RECORDING_VARIABLE, acknowledgement
 from tools.storage.workload import FIRST_CONFIGURATION, Workload, take
 
 MUTATION_VARIABLE = "MADKV_STORAGE_MISTAKE"
-MUTATIONS = ("sync", "metasync")
+LMDB_OPTIONS = "sync", "metasync"
+MUTATIONS = *LMDB_OPTIONS, "front-sync", "repeat"
 FILE_AHEAD_BYTES = 1 << 20
 """Small, so that the file grows during the workload."""
 REMOVED_ENTRIES_MAX = 7
@@ -60,7 +63,7 @@ class Acknowledgements:
 
 
 def apply_mutation(name: str) -> None:
-    """Patch `lmdb.open` to disable one of its durability options."""
+    """Patch the front log, or `lmdb.open` to disable one of its durability options."""
     if name not in MUTATIONS:
         raise SystemExit(f"{MUTATION_VARIABLE} is {name!r}, not one of {', '.join(MUTATIONS)}")
     original_open: Any = lmdb.open
@@ -68,7 +71,12 @@ def apply_mutation(name: str) -> None:
     def mutated_open(*arguments: Any, **named: Any) -> Any:
         return original_open(*arguments, **named | {name: False})
 
-    setattr(lmdb, "open", mutated_open)  # noqa: B010 (to mypy it is a class)
+    if name == "front-sync":
+        mock.patch.object(FrontLog, "_sync").start()
+    elif name == "repeat":
+        mock.patch.object(FrontLog, "_previous", mock.PropertyMock(return_value=None), create=True).start()
+    else:
+        mock.patch.object(lmdb, "open", mutated_open).start()
 
 
 def main(path: Path, seed: int, steps: int, crashed_at: list[int]) -> int:
@@ -85,7 +93,8 @@ def main(path: Path, seed: int, steps: int, crashed_at: list[int]) -> int:
         workload.crashed()
     acknowledgements = Acknowledgements()
     try:
-        store = open_store(path, layout=LATEST)  # The tables then have sums, which each check verifies.
+        # The tables have sums, which each check verifies. At the floor, the data file takes all commits.
+        store = open_store(path, layout=FLOOR if mutation in LMDB_OPTIONS else LATEST)
         acknowledgements.report(count)
         while count < steps:
             step = workload.next()
