@@ -54,7 +54,7 @@ def test_a_former_majority_exits_when_it_reaches_the_new_store(tmp_path: Path) -
     store.until(lambda: all(each.exit_message for each in others), seconds=3)
     assert all("has forced the new cluster" in each.exit_message for each in others)
     assert "running at 10.0.0.2:3777, 10.0.0.3:3777" in problems(first)
-    store.run(REPORT_SECONDS + 1)
+    store.run(1.2 * REPORT_SECONDS)  # The machine's clock may be slow.
     assert "--alone" not in problems(first)
 
 

@@ -134,7 +134,7 @@ class Workload:
     def __init__(self, seed: int) -> None:
         self._random = Random(f"storage/{seed}")
         self._has_long_entries = seed % 2 == 0
-        self._mostly_appends = seed % 5 >= 3  # Long runs of them fill the front log.
+        self._mostly_appends = seed % 8 >= 4  # Long runs of them fill the front log.
         self._term = 1
         self._incoming: list[Chunk | SnapshotHead] = []
         self.model = FakeStorage(FakeDisk(), FIRST_CONFIGURATION)
