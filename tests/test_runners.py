@@ -60,7 +60,6 @@ def test_the_deep_stages_name_existing_tests():
             assert any(ROOT.glob(f"tests/{prefix.partition('::')[0]}*")), prefix
 
 
-@pytest.mark.gate
 def test_trial_can_load_every_module():
     """A dry run lists a module that fails to load as if it were a test, but without a class and a method."""
     command = [sys.executable, "-m", "twisted.trial", "--dry-run", "--reporter=bwverbose", "tests"]

@@ -65,7 +65,9 @@ def interrupt_the_next_wait(monkeypatch: pytest.MonkeyPatch, proxy: Proxy) -> No
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("method", ["put", "swap", "transact", "put_many"])
+@pytest.mark.parametrize(
+    "method", ["put", *(pytest.param(each, marks=pytest.mark.slow) for each in ("swap", "transact", "put_many"))]
+)
 def test_an_interrupted_lease_put_has_no_effect_after_the_next_write(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:

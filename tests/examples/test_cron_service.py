@@ -27,7 +27,7 @@ def test_the_excerpts_are_those_of_the_example():
         assert any(textwrap.indent(excerpt, " " * width) in source for width in range(0, 20, 4)), excerpt
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_the_commands_test_the_service_and_run_it_with_tls(tmp_path):
     def run(block):
         script = block.replace(DEFAULT_ADDRESS, address)

@@ -89,7 +89,7 @@ def test_a_malformed_corpus_line_is_rejected(tmp_path: object, monkeypatch: pyte
             corpus.load("boxes")
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_the_command_lists_targets_and_rejects_bad_arguments() -> None:
     listed = _fuzz("--list")
     assert [line.split()[0] for line in listed.stdout.splitlines()] == list(TARGETS)

@@ -119,7 +119,6 @@ def refuses(address: str, tls: TLSFiles, error: type[MadKVError]) -> None:
         ask(address, codec.STATUS, files=tls)
 
 
-@pytest.mark.gate
 def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None:
     store.start_three()
     web, first = store.enrol(0, "web"), store.addresses[0]

@@ -24,7 +24,14 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("layout", ["one port", "a port per partition", "spread"])
+@pytest.mark.parametrize(
+    "layout",
+    [
+        "one port",
+        pytest.param("a port per partition", marks=pytest.mark.slow),
+        pytest.param("spread", marks=pytest.mark.slow),
+    ],
+)
 def test_a_manager_and_a_server_are_rebuilt(tmp_path, layout):
     with three_machines(tmp_path, *["--partitions=2", "--splits=m"] * (layout == "a port per partition")) as store:
         if layout == "spread":

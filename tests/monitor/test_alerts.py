@@ -42,7 +42,11 @@ def label_the_targets(test: Any, value: str) -> None:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("value", ["", "production", "of-{instance}"], ids=["no labels", "equal", "different"])
+@pytest.mark.parametrize(
+    "value",
+    [pytest.param("", marks=pytest.mark.slow), pytest.param("production", marks=pytest.mark.slow), "of-{instance}"],
+    ids=["no labels", "equal", "different"],
+)
 @pytest.mark.parametrize("played", PLAYED)
 def test_alerts_fire_for_the_right_cluster_whatever_labels_the_targets_have(
     played: str, value: str, tmp_path: Path

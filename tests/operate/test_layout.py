@@ -156,7 +156,7 @@ def test_an_operator_restores_from_stdin_with_tls(tmp_path: Path) -> None:
         assert servers_in(tmp_path / "store") == ["s0.0", "s1.0"]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_repetition_continues_and_other_split_keys_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def lose_contact(*_: object) -> None:
         raise MadKVError("no manager answers")

@@ -28,13 +28,11 @@ from tools.harness import released
 pytestmark = pytest.mark.gate
 
 EXPIRING = {b"expiring": b"1", b"expiring-counter": b"3"}
-BETWEEN = released.TENTH, released.ELEVENTH, released.TWELFTH, released.THIRTEENTH
-"""These releases have the same format level as the ones before and after them."""
 
 
 def case(commit: str, *name: str):
-    """Leave a store to the deep part if the gate starts others of its level with all of its features."""
-    is_covered = commit in BETWEEN or name in [("three",), ("one-tls",)]
+    """Leave all but the oldest and the newest stores to the deep part. test_migration.py starts one of each level."""
+    is_covered = commit not in (released.THIRD, released.NEWEST) or name in [("three",), ("one-tls",)]
     return pytest.param(commit, *name, marks=[pytest.mark.slow] * is_covered)
 
 
