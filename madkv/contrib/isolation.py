@@ -125,7 +125,7 @@ def _wait_for_port(address: str, server: subprocess.Popen[bytes]) -> None:
     while server.poll() is None and time.monotonic() < deadline:
         with suppress(OSError), socket.create_connection(parse_address(address)):
             return
-        time.sleep(POLL_SECONDS_MIN)
+        time.sleep(POLL_SECONDS_MIN)  # There is no notification when another process starts listening.
 
 
 def _pickle_with_redirection(authkey: bytes) -> tuple[Any, ...]:

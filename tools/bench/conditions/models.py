@@ -91,7 +91,7 @@ def wait_until_quiet(directories: Sequence[Path]) -> None:
         if (writes := [os.statvfs(each).f_ffree for each in directories]) == before:
             return
         before = writes
-        time.sleep(1)
+        time.sleep(1)  # the quiet period itself
     raise ServiceError("an idle store keeps writing to its disk")
 
 
