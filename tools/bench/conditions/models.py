@@ -1,6 +1,7 @@
 """Runs the modelled disk and link. Both need the namespaces of `tools.harness.network.enter`."""
 
 import fcntl
+import mmap
 import os
 import struct
 import subprocess
@@ -18,6 +19,7 @@ SYNC_SECONDS, READ_SECONDS, IOPS = 0.002, 0.0007, 3000
 MACHINES = 3
 QUIET_WAIT_SECONDS_MAX = 120
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+MAP_LOCKED = 0x2000
 
 
 def build(name: str, directory: Path, *options: str) -> Path:
@@ -59,13 +61,19 @@ def cloud_disk(directory: Path, scratch: Path, *, is_cold: bool = False) -> Iter
             limits = Path(f"/sys/class/bdi/0:{os.minor(directory.stat().st_dev)}")
             (limits / "max_ratio").write_text("100")
             (limits / "strict_limit").write_text("0")
-            for path in filter(Path.is_file, () if is_cold else directory.rglob("*")):
-                with path.open("rb") as file:
-                    while file.read(1 << 20):
-                        pass
-            yield
+            with ExitStack() as maps:
+                for path in () if is_cold else directory.rglob("*"):
+                    if path.is_file() and path.stat().st_size:
+                        maps.enter_context(_lock_in_memory(path))
+                yield
         finally:
             run("umount", "--lazy", str(directory))
+
+
+def _lock_in_memory(path: Path) -> mmap.mmap:
+    """Load a file into the page cache, and keep it there. Some hosts reclaim idle pages although they have memory."""
+    with path.open("rb") as file:
+        return mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | MAP_LOCKED, mmap.PROT_READ)
 
 
 @contextmanager
