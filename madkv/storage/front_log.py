@@ -24,7 +24,7 @@ from madkv.storage.environment import LIBRARY
 from madkv.storage.files import free_bytes, length, reserve
 from madkv.storage.records import Damaged, StoreFailed, seal, unseal
 
-RECORD_BYTES_MAX = 16 * KIB
+RECORD_BYTES_MAX = 128 * KIB
 """A longer batch goes straight to the data file. Writing it three times would cost more than the second sync."""
 HELD_BYTES_MAX = 256 * KIB
 """The size of the entries that may wait for the data file. They must fit into its reserve."""
