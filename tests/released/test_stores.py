@@ -36,7 +36,7 @@ def case(commit: str, *name: str):
     return pytest.param(commit, *name, marks=[pytest.mark.slow] * is_covered)
 
 
-@pytest.mark.parametrize(("commit", "name"), ARCHIVED)
+@pytest.mark.parametrize(("commit", "name"), [case(*each) for each in ARCHIVED])
 def test_madkv_check_finds_no_damage(commit: str, name: str, tmp_path: Path) -> None:
     unpack(archive_of(commit, name), tmp_path)
     for number in range(STORES[name][0]):
@@ -52,14 +52,14 @@ def test_every_machine_serves_all_pairs_sessions_locks_and_leases(commit: str, n
     subprocess.run(command, cwd=ROOT, check=True)
 
 
-@pytest.mark.parametrize("writer", restricted.ARCHIVES)
+@pytest.mark.parametrize("writer", ["level5", case(released.FOURTH), case(released.FIFTH)])
 def test_a_store_of_level_5_keeps_its_data_rights_and_denials(writer: str, tmp_path: Path) -> None:
     need("network namespaces")
     command = [sys.executable, "-m", restricted.__name__, unpack(restricted.ARCHIVES[writer], tmp_path)]
     subprocess.run(command, cwd=ROOT, check=True)
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", [case(each) for each in RELEASES])
 def test_a_backup_is_restored_with_all_its_pairs_and_higher_fencing_tokens(commit: str, tmp_path: Path) -> None:
     receipts = json.loads((unpack(archive_of(commit, BACKUP), tmp_path) / MANIFEST).read_text())["receipts"]
     # Backups of 0.1.0 leave out keys with a TTL. Later ones have them, and --age keeps them whatever the clock says.
@@ -107,7 +107,7 @@ def test_a_spread_store_keeps_its_placement_and_serves_the_keys_that_moved(commi
     subprocess.run(command, cwd=ROOT, check=True)
 
 
-@pytest.mark.parametrize("commit", spread.ARCHIVES)
+@pytest.mark.parametrize("commit", [case(each) for each in spread.ARCHIVES])
 def test_a_backup_of_a_spread_store_is_restored_into_one_partition(commit: str, tmp_path: Path) -> None:
     receipts = json.loads((unpack(spread.ARCHIVES[commit], tmp_path) / MANIFEST).read_text())["receipts"]
     with StoreProcess(tmp_path / "new") as machine, BlockingClient(machine.address) as store:
