@@ -17,10 +17,11 @@ from typing import Any
 import lmdb
 from lmdb.verify import VerifyError, verify
 
+from madkv.host.os_errors import reason
 from madkv.limits import KIB, MIB
 from madkv.raft.messages import Entry, EntryKind
 from madkv.storage.directory.directory import FRONT_FILES, sync_directory
-from madkv.storage.environment import LIBRARY
+from madkv.storage.environment import LIBRARY, Unavailable
 from madkv.storage.files import free_bytes, length, reserve
 from madkv.storage.records import Damaged, StoreFailed, seal, unseal
 
@@ -129,13 +130,13 @@ class FrontLog:
             (self._directory / name).unlink(missing_ok=True)
 
 
-def recover(directory: Path, absorbed: int) -> list[Entry]:
-    """Return the entries in the records after this number, without changing any file.
+def recover(directory: Path, absorbed: int, names: Sequence[str] = FRONT_FILES) -> list[Entry]:
+    """Return the entries in the records after this number, without changing any file. Raises Damaged or Unavailable.
 
-    Raises Damaged. An OSError or an lmdb.Error is no sign of a torn file, so those are raised too.
+    With only one of the `names`, the last record may be missing.
     """
-    found = [_records_in(directory / name) for name in FRONT_FILES]
-    if found == [None, None]:
+    found = [_records_in(directory / name) for name in names]
+    if all(each is None for each in found):
         raise Damaged(f"both {' and '.join(FRONT_FILES)} are damaged: the last writes may be lost")
     records = {number: data for each in found if each for number, data in each.items() if number > absorbed}
     if records and max(records) != absorbed + len(records):
@@ -145,15 +146,20 @@ def recover(directory: Path, absorbed: int) -> list[Entry]:
 
 def _records_in(path: Path) -> dict[int, bytes] | None:
     """Return a file's records by their numbers, or None if it is torn."""
-    if length(path) < FILE_BYTES:
-        raise Damaged(f"{path.name} is missing or truncated: the last writes may be lost")
     try:
+        if length(path) < FILE_BYTES:
+            raise Damaged(f"{path.name} is missing or truncated: unless it is put back, the last writes may be lost")
         if verify(str(path), subdir=False):  # type: ignore[no-untyped-call]  # LMDB itself could crash.
             return None
-        with closing(_open(path, readonly=True)) as environment, environment.begin() as txn:
+        with closing(_open(path, readonly=True)) as environment, environment.begin() as txn, suppress(Damaged):
             return {int.from_bytes(key): unseal(key, record) for key, record in txn.cursor()}
-    except VerifyError, Damaged:
-        return None
+    except VerifyError:
+        pass
+    except OSError as error:  # Neither of these errors is a sign of a torn file.
+        raise Unavailable(f"{path} cannot be read: {reason(error, path)}") from None
+    except lmdb.Error as error:
+        raise Unavailable(f"{path} cannot be read: {error}") from None
+    return None
 
 
 def _open(path: Path, **options: Any) -> Any:

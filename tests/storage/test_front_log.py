@@ -164,16 +164,26 @@ def test_lost_files_are_damage(crashed, lose):
     with pytest.raises(Damaged, match="the last writes may be lost"):
         open_store(crashed)
     assert "the last writes may be lost" in str(report_of(crashed).damage)
-    assert salvaged(crashed)[-1] is None
+    with closing(SalvagedStore(crashed / DATA_FILE)) as store:
+        assert "the last writes may be lost" in store.doubts[0]
+
+
+@pytest.mark.parametrize("name", FRONT_FILES)
+def test_a_salvage_reads_the_only_file_that_is_left(crashed, name):
+    (crashed / name).unlink()
+    assert salvaged(crashed) in (list(entries(1, LAST - 1)), list(entries(1, LAST)))
 
 
 def test_a_failure_to_read_is_not_taken_for_a_torn_file(crashed, monkeypatch):
     def no_descriptor(*_, **__):
         raise OSError(errno.EMFILE, "Too many open files")
 
-    with monkeypatch.context() as patch, pytest.raises(Unavailable):
+    with monkeypatch.context() as patch:
         patch.setattr(front_log, "verify", no_descriptor)
-        open_store(crashed)
+        with pytest.raises(Unavailable, match=r"front\.0\.mdb cannot be read: Too many open files"):
+            open_store(crashed)
+        with closing(SalvagedStore(crashed / DATA_FILE)) as store:
+            assert "front.0.mdb cannot be read" in store.doubts[0]
     assert recovered(crashed) == list(entries(1, LAST))
 
 
