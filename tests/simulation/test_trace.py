@@ -36,7 +36,7 @@ from tools.sim.trace.page import page_of
 from tools.sim.trace.recorder import Recorder
 from tools.sim.trace.text import lines_of
 
-SEED = 7
+SEED = 4
 
 
 @pytest.fixture(scope="module")
