@@ -36,7 +36,7 @@ from tools.sim.trace.page import page_of
 from tools.sim.trace.recorder import Recorder
 from tools.sim.trace.text import lines_of
 
-SEED = 4
+SEED = 5
 
 
 @pytest.fixture(scope="module")
