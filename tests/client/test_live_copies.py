@@ -11,6 +11,7 @@ from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
 from madkv.client.blocking.background import Background
+from madkv.client.coordination.changes import Change
 from madkv.errors import Abandoned, InUse, InvalidArgument, TimedOut
 from madkv.state.operations import Expire
 from madkv.wire.transactions import encode_expiring
@@ -157,3 +158,12 @@ async def test_a_copy_does_not_see_the_late_deletion_of_a_key_that_expired_befor
             while not pairs:
                 pairs = await copy.newer_than(pairs)
             assert group.fsm.pairs.get(b"a") is None and pairs == {b"b": b"2"}
+
+
+def test_a_loaded_copy_keeps_no_second_list_of_its_pairs(server: Any) -> None:
+    with BlockingClient(server.address) as store:
+        store.put_many({b"kept/%d" % number: b"v" for number in range(50)})
+        with store.live_copy(prefix=b"kept/") as copy:
+            assert len(copy.pairs) == 50
+            gc.collect()
+            assert not [each for each in gc.get_objects() if type(each) is Change and each.key in copy.pairs]
