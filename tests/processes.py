@@ -24,6 +24,7 @@ import psutil
 from madkv.cli import main
 from madkv.host.ports import free_ports
 from madkv.status import query
+from madkv.storage.directory.machine_record import served_address
 from tests.waiting import wait_until
 from tools.harness import forking
 from tools.harness.ports import free_port_range
@@ -176,10 +177,11 @@ class StoreProcess(Process):
     `files` is its open file limit.
     """
 
-    def __init__(self, directory: Path, *words: str, files: int | None = None) -> None:
+    def __init__(self, directory: Path, *words: str, files: int | None = None, address: str = "") -> None:
         # Each partition takes one of the following ports. The options do not say how many a joined store has.
-        address = () if (directory / "ADDRESSES").exists() else (f"127.0.0.1:{free_port_range(1 + PARTITIONS_MAX)}",)
-        command = madkv_command("start", *address, "--dir", directory, *words)
+        if not address and not served_address(directory):
+            address = f"127.0.0.1:{free_port_range(1 + PARTITIONS_MAX)}"
+        command = madkv_command("start", *filter(None, [address]), "--dir", directory, *words)
         super().__init__(command if files is None else with_files(files, command))
         try:
             self.cluster, self.address = self.wait_for(r"cluster (\w+); serving on (\S+)").groups()

@@ -49,7 +49,7 @@ class Answer:
     level: int = FLOOR
     """The format level of the NODE's group."""
     is_too_old: bool = False
-    """Whether the NODE's version lacks the lowest format level that this version runs."""
+    """Whether the NODE's version is one that this version cannot run beside."""
 
 
 Answers = Mapping[Address, Answer]

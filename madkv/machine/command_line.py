@@ -1,6 +1,5 @@
 """Converts the options of `madkv start` into a `Request`, reading secrets and resolving the machine's addresses."""
 
-import argparse
 import os
 import socket
 from hashlib import sha256
@@ -14,18 +13,18 @@ from madkv.host.local_addresses import advertised, is_local, resolve
 from madkv.limits import PARTITIONS_MAX, REPLICAS_MAX
 from madkv.machine.data_directory import DEFAULT_ADDRESS
 from madkv.machine.decision import Request, Secret
+from madkv.machine.options import StartOptions
 from madkv.model.addresses import WILDCARDS, Address, is_loopback, parse_store_addresses, show_address
 from madkv.model.settings import Settings, about
 from madkv.model.zones import check_zone
 from madkv.monitor.option import parse_http
 from madkv.node.late_network import why_unavailable
 from madkv.storage.directory.machine_record import MachineRecord, read_record
-from madkv.tls import tls_files
 
 
-def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Request:
+def request_of(options: StartOptions, record: MachineRecord | None) -> Request:
     """Build the request. The addresses and names default to the recorded ones. Raises MadKVError and OSError."""
-    files = tls_files(None, None, None, os.environ)
+    files = options.tls
     peers = _peers(options)
     for is_wrong, why in (
         (peers and (options.new or options.join), "--peers replaces --new and --join: omit them"),
@@ -58,7 +57,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         secure=options.secure,
         files=files,
         invitation=_invitation(options.secret) if options.secret and not (files or options.insecure) else None,
-        shared_secret=options.secret_file and _shared_secret(options.secret_file),
+        shared_secret=None if options.secret_file is None else _shared_secret(options.secret_file),
         http=http,
         partitions=partitions,
         splits=splits,
@@ -76,7 +75,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
     return attrs.evolve(request, programs=read_declarations(options.program, options.secret_file))
 
 
-def why_wait(options: argparse.Namespace) -> str:
+def why_wait(options: StartOptions) -> str:
     """Return what a restarting machine still lacks of its network; empty if the start should go ahead.
 
     A new address may be mistyped, so only the recorded one is worth waiting for.
@@ -100,13 +99,11 @@ def why_wait(options: argparse.Namespace) -> str:
     return why_unavailable(host) or why_unavailable(http_host)
 
 
-def _peers(options: argparse.Namespace) -> tuple[Address, ...]:
+def _peers(options: StartOptions) -> tuple[Address, ...]:
     return () if options.peers is None else tuple(sorted(parse_store_addresses(options.peers)))
 
 
-def _addresses(
-    options: argparse.Namespace, record: MachineRecord | None
-) -> tuple[Address, Address | None, tuple[str, ...]]:
+def _addresses(options: StartOptions, record: MachineRecord | None) -> tuple[Address, Address | None, tuple[str, ...]]:
     """Return the machine's address, its --listen and its --tls-name."""
     peers = _peers(options)
     address, listen, names = options.address, options.listen, tuple(options.tls_name)
@@ -117,7 +114,7 @@ def _addresses(
     return address or DEFAULT_ADDRESS, listen, names
 
 
-def _partitioning(options: argparse.Namespace) -> tuple[int | None, tuple[bytes, ...]]:
+def _partitioning(options: StartOptions) -> tuple[int | None, tuple[bytes, ...]]:
     """Return the number of partitions, which --splits implies, and the split keys. Raises InvalidArgument."""
     splits = () if options.splits is None else tuple(os.fsencode(options.splits).split(b","))
     partitions = len(splits) + 1 if splits and options.partitions is None else options.partitions

@@ -23,7 +23,7 @@ from madkv.model.status import Status
 from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
-from madkv.status.query import known_level, read_status
+from madkv.status.query import is_too_old, read_status
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, TLS_REQUIRED, Box, blob
 
@@ -121,15 +121,14 @@ class Peers:
             partition_ports=status.get("partition_ports", 0),
             published=tuple(parse_address(at) for at in slots.values() if at),
             level=status.get("level", FLOOR),
-            is_too_old=known_level(status) < FLOOR,
+            is_too_old=is_too_old(status),
         )
 
 
 class StartupPort(Factory):
     """Listens on a machine's ports until its nodes exist.
 
-    It responds only to other starting machines, and to the probe of the managers' leader. Up to version 0.10.0, that
-    leader takes a port that accepts a connection and stays silent for a joining machine. The exception is a store that
+    It responds only to other starting machines, and to the probe of the managers' leader. The exception is a store that
     cannot bootstrap: no node exists that could tell clients why, so this port does.
     """
 

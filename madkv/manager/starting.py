@@ -7,6 +7,7 @@ from madkv.manager.service import ManagerService
 from madkv.model.rights import OPEN, Table
 from madkv.model.status import Status
 from madkv.rpc.client_port import ClientPort
+from madkv.rpc.needs import OF_MANAGERS
 from madkv.rpc.starting import NoGroup, StartingProtocol
 from madkv.wire import codec
 
@@ -14,11 +15,7 @@ from madkv.wire import codec
 class StartingManagerProtocol(StartingProtocol):
     """One connection."""
 
-    refused = (
-        *(codec.GET_MAP, codec.REGISTER, codec.REPLACE_DISK, codec.MOVE, codec.JOIN, codec.REMOVE, codec.SPREAD),
-        *(codec.GET_RIGHTS, codec.SET_RIGHTS, codec.MAKE_CA, codec.GET_CA_KEY, codec.GET_CA, codec.VOID_INVITATIONS),
-        codec.REBUILD,
-    )
+    refused = OF_MANAGERS
 
     def refusal(self) -> Busy:
         """Return the error, which callers retry."""

@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 
 from twisted.application.service import Service
 
-from madkv.levels import FLOOR
+from madkv.levels import NO_OLDER_PEERS_LEVEL
 from madkv.model.addresses import Address, show_address
 from madkv.model.advice import too_old_to_run_beside
 from madkv.monitor.option import http_port
@@ -79,7 +79,7 @@ class _CrashCheck(Service):
 
 
 class _VersionCheck(Service):
-    """Refuses to start a daemon that its peers would shut out, while its first write would end the way back."""
+    """Refuses to start a daemon beside a node that is too old, before its first write ends the way back."""
 
     def __init__(self, process: Process, directory: Path, others: Sequence[Address]) -> None:
         self._process, self._directory, self._others = process, directory, others
@@ -90,9 +90,9 @@ class _VersionCheck(Service):
             identity = read_identity(self._directory)
         except WrongDirectory:  # The directory is new, or else the node reports its fault.
             return
-        if identity.layout >= FLOOR:
+        if identity.layout >= NO_OLDER_PEERS_LEVEL:
             return
-        from madkv.status.query import ask_statuses, known_level  # Other starts need no client.
+        from madkv.status.query import ask_statuses, is_too_old  # Other starts need no client.
 
         asked: set[str] = set()
         addresses = [show_address(each) for each in self._others]
@@ -101,7 +101,7 @@ class _VersionCheck(Service):
             named: set[str] = set()
             for address, status in zip(addresses, ask_statuses(addresses, self._process.tls_files), strict=True):
                 if isinstance(status, dict) and status.get("cluster") == identity.cluster:
-                    if known_level(status) < FLOOR:
+                    if is_too_old(status):
                         self._process.refuse(too_old_to_run_beside(address))
                     named.update(slot["address"] for slot in status.get("nodes", {}).values())
             addresses = sorted(named - asked - {""})

@@ -7,8 +7,8 @@ from madkv.errors import Busy
 from madkv.model.addresses import Address, show_address
 from madkv.model.node_id import NodeId, parse_node
 from madkv.model.settings import shifted
+from madkv.node.environment import Environment
 from madkv.node.options import Setup
-from madkv.node.process import Process
 from madkv.rpc.client import RPCClientProtocol, dial
 from madkv.tls import check_hello
 from madkv.wire import codec
@@ -19,7 +19,7 @@ class Dialler(Protocol):
 
     setup: Setup
     reactor: Any
-    process: Process
+    process: Environment
     directory: Any
 
 

@@ -25,9 +25,6 @@ NO_CYCLE, READ_CYCLE, FULL_CYCLE = range(3)
 class Cycles:
     """One replica's scheduler."""
 
-    _handle_ready: Callable[[], None]
-    _handle_reads: Callable[[], bool]
-    """Returns False if the reads need a full cycle."""
     _failed: Callable[[Exception], None]
     _soon: Callable[[Callable[[], None]], Any]
     _is_immediate: bool
@@ -37,8 +34,10 @@ class Cycles:
     _phase: int = attrs.field(default=STOPPED, init=False)
     _plan: int = attrs.field(default=NO_CYCLE, init=False)
 
-    def start(self) -> None:
-        """Allow cycles to run."""
+    def start(self, handle_ready: Callable[[], None], handle_reads: Callable[[], bool]) -> None:
+        """Allow cycles to run. `handle_reads` returns False if the reads need a full cycle."""
+        self._handle_ready = handle_ready
+        self._handle_reads = handle_reads
         self._phase = IDLE
 
     def stop(self) -> None:

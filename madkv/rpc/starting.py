@@ -4,7 +4,7 @@ It answers Hello and Status, and refuses the commands that need a store. When th
 connections switch over to it, so a client can simply retry.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import NoReturn
 
 import attrs
@@ -43,7 +43,7 @@ class NoGroup:
 class StartingProtocol(RPCServerProtocol):
     """A connection to a node without a store. Every request is answered at once, so none is ever in flight."""
 
-    refused: tuple[bytes, ...]
+    refused: Collection[bytes]
     """The commands of the real service that fail with `refusal`."""
 
     def __init__(self, service: RPCServerFactory, clock: IReactorTime) -> None:

@@ -1,7 +1,7 @@
 """The data service of a partition: client reads, writes, watches and backups on top of a replica.
 
-Start with `service`, a client's connection. It passes requests to `reading` and `writing`, which leave every access
-check to `authoriser`. All connections share `context`.
+Start with `service`, a client's connection. It passes requests to `commands`, and those to `reading` and `writing`,
+which leave every access check to `authoriser`. All connections share `context`.
 
 Access checks fail closed, so that forgetting one refuses a request instead of allowing it. A command cannot be served
 until `madkv.rpc.needs` says what it needs, and a read needs the right to its key unless its handler supplies another

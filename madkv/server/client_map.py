@@ -20,6 +20,9 @@ TELL_SECONDS = 0.3
 refresh.
 """
 
+NO_KEY = b""
+"""The key of a read that only serves to confirm the leadership."""
+
 
 class ClientMap:
     """Tracks the partition map of the client of one connection."""
@@ -53,6 +56,15 @@ class ClientMap:
             epoch = service.ownership().epoch
             return self._detector.answer(refusal, self._seconds(), epoch, service.since_leader_contact)
         return refusal
+
+    def lost_leadership(self, read: object) -> MadKVError | None:
+        """Interpret the result of a read that only serves to confirm the leadership. Return its error, or None.
+
+        WrongPartition is no error here, because the group need not own the key of such a read.
+        """
+        if isinstance(read, MadKVError) and not isinstance(read, WrongPartition):
+            return self.error_for(read)
+        return None
 
 
 class StaleMapDetector:

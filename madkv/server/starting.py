@@ -8,6 +8,7 @@ from madkv.errors import NotLeader
 from madkv.model.rights import OPEN, Table
 from madkv.model.status import Status
 from madkv.rpc.client_port import ClientPort
+from madkv.rpc.needs import OF_SERVERS
 from madkv.rpc.server import RPCServerFactory
 from madkv.rpc.starting import NoGroup, StartingProtocol
 from madkv.server.context import ServerService
@@ -18,12 +19,7 @@ from madkv.wire.boxes import Box
 class StartingServerProtocol(StartingProtocol):
     """One client's connection."""
 
-    refused = (
-        *(codec.OPEN_SESSION, codec.CLOSE_SESSION, codec.SETTLE, *codec.WRITES),
-        *(codec.GET, codec.READ, codec.TIME_LEFT, codec.TURN, codec.SCAN, codec.PAGE),
-        *(codec.WATCH, codec.CANCEL_WATCH, codec.BACKUP, codec.NOTE_BACKUP),
-        *(codec.COMPARE, codec.SAMPLE, codec.USAGE, codec.HOLDER, codec.INGEST),
-    )
+    refused = OF_SERVERS
 
     def __init__(self, service: RPCServerFactory, clock: IReactorTime) -> None:
         super().__init__(service, clock)

@@ -1,7 +1,6 @@
 """Finds the cuts in a cluster: running nodes that cannot connect to each other. No I/O.
 
-Each node reports the peers to which it has no connection. Versions up to 0.9.0 report none, so their own connections
-are assumed to work.
+Each node reports the peers to which it has no connection.
 """
 
 from collections import defaultdict
@@ -9,10 +8,8 @@ from collections.abc import Iterator, Mapping
 from math import inf
 from typing import NamedTuple
 
-from madkv.levels import FLOOR
 from madkv.model.node_id import NodeId
 from madkv.model.status import Status
-from madkv.status.query import known_level
 from madkv.status.statuses import Statuses, group_of, groups_of
 
 CUT_SECONDS = 10
@@ -61,11 +58,8 @@ def cut_problems(statuses: Statuses, machines: Mapping[str, str]) -> Iterator[st
     cut_groups: dict[tuple[str, str], set[str]] = defaultdict(set)
     started = {name_of(node) for node, status in statuses.items() if (status or {}).get("uptime", inf) < CUT_SECONDS}
     for group in groups_of(statuses):
-        # A node that lacks the floor of the format levels refuses its peers, which is reported as such.
-        members = group_of(statuses, group)
-        for source, target in cuts_in(members):
-            if known_level(members[target] or {}) >= FLOOR:
-                cut_groups[name_of(source), name_of(target)].add(group)
+        for source, target in cuts_in(group_of(statuses, group)):
+            cut_groups[name_of(source), name_of(target)].add(group)
     hosted: dict[str, set[str]] = defaultdict(set)
     for node in statuses:
         hosted[name_of(node)].add(node.group)

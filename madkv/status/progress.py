@@ -1,4 +1,4 @@
-"""Describes the long walks over their data that replicas report. Those of 0.7.0 or older report none. No I/O."""
+"""Describes the long walks over their data that replicas report. No I/O."""
 
 from collections.abc import Iterator
 

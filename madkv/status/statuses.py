@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 
 from madkv.model.node_id import NodeId, is_node, parse_node
 from madkv.model.status import SlotStatus, Status
-from madkv.status.query import Slow
+from madkv.status.query import NoStatus, is_slow
 
 Statuses = Mapping[NodeId, Status | None]
 """Each node's status, or None if it did not respond. Managers come first."""
@@ -25,13 +25,13 @@ class StatusMap(dict[NodeId, Status | None]):
         self.is_forwarded = False
         """Whether the store was reached through a published or forwarded port, so that silent nodes may be running."""
 
-    def add(self, node: NodeId, reported: Status | str | None) -> None:
+    def add(self, node: NodeId, reported: Status | NoStatus | None) -> None:
         """Add a node's status, or the failure reason that `ask_status` returned."""
         self[node] = reported if isinstance(reported, dict) else None
         self.faults.pop(node, None)
-        (self.slow.add if isinstance(reported, Slow) else self.slow.discard)(node)
-        if isinstance(reported, str) and reported:
-            self.faults[node] = reported
+        (self.slow.add if is_slow(reported) else self.slow.discard)(node)
+        if isinstance(reported, NoStatus) and reported.why:
+            self.faults[node] = reported.why
 
     def without(self, places: Collection[tuple[int, int]]) -> "StatusMap":
         """Return a copy that lacks the nodes at these places."""
@@ -174,20 +174,21 @@ def name_in(status: Status, cluster: str) -> NodeId | None:
     return parse_node(name) if is_ours and is_node(name := str(status.get("node"))) else None
 
 
-def statuses_by_node(places: Collection[tuple[NodeId, Status | str]], cluster: str) -> StatusMap:
+def statuses_by_node(places: Collection[tuple[NodeId, Status | NoStatus]], cluster: str) -> StatusMap:
     """Map each response to the node that actually sent it, rather than the node expected at that address.
 
     The two differ if the managers' --servers list was in the wrong order at bootstrap. A server then responds at
     another server's address, and this is noted in its status.
     """
     nodes = {node.place: node for node, _ in places}
-    answers: dict[tuple[int, int], Status | str] = {}
+    answers: dict[tuple[int, int], Status | NoStatus] = {}
     for node, answer in places:
-        other = None if isinstance(answer, str) else name_in(answer, cluster)
-        if isinstance(answer, Slow) and not answers.get(node.place):  # A manager may be listed without its address too.
-            answers[node.place] = answer
-        elif isinstance(answer, str) or other is None:
-            answers.setdefault(node.place, answer if isinstance(answer, str) else "")
+        if isinstance(answer, NoStatus):
+            # A manager may be listed without its address too.
+            if answers.setdefault(node.place, answer) == NoStatus() and is_slow(answer):
+                answers[node.place] = answer
+        elif (other := name_in(answer, cluster)) is None:
+            answers.setdefault(node.place, NoStatus())
         elif other.place in nodes and (other.partition is None) == (node.partition is None):
             nodes[other.place] = other
             known = answers.get(other.place)

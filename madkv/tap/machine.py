@@ -6,10 +6,12 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import attrs
 from twisted.application.service import IService
 
 from madkv.cli import start_options
 from madkv.machine.command_line import why_wait
+from madkv.machine.options import StartOptions
 from madkv.machine.start import MachineService
 from madkv.node.daemon import Daemon
 from madkv.node.logs import LEVEL, log_file_of, twistd_options
@@ -27,22 +29,33 @@ class Options(DaemonOptions):
 
     def parseArgs(self, *words: str) -> None:
         """Parse the arguments. Exit if they are invalid."""
-        machine = self["machine"] = start_options(f"twistd {self.program}", words)
-        machine.dir = Path(twistd_options(self).get("rundir", "."), machine.dir).absolute()
-        self["log-level"] = machine.log_level = machine.log_level or LEVEL
+        machine = StartOptions.of(start_options(f"twistd {self.program}", words))
+        self["log-level"] = machine.log_level or LEVEL
         self["log-format"] = machine.log_format
+        self["machine"] = under_twistd(machine, self)
         if machine.prepare and self.parent is not None:
             self.parent["nodaemon"] = True  # Its caller needs the exit, and the status.
-        if path := log_file_of(twistd_options(self)):
-            machine.log_file = str(Path(path).absolute())
 
     def why_wait(self) -> str:
         """Return what a restarting machine still lacks of its network."""
         return why_wait(self["machine"])
 
 
-def makeService(options: Options) -> IService:
-    """Return the machine's process, without opening any file or port."""
+def under_twistd(machine: StartOptions, options: DaemonOptions) -> StartOptions:
+    """Add what follows from twistd's own options. A daemon may change its directory, so the paths become absolute."""
+    twistd = twistd_options(options)
+    log_file = log_file_of(twistd)
+    return attrs.evolve(
+        machine,
+        dir=Path(twistd.get("rundir", "."), machine.dir).absolute(),
+        log_format=options["log-format"],
+        log_level=options["log-level"],
+        log_file=str(Path(log_file).absolute()) if log_file else None,
+    )
+
+
+def makeService(options: DaemonOptions) -> IService:
+    """Return the process of the machine in `options["machine"]`, without opening any file or port."""
     process = Daemon(options, "machine")
     user, log_file = twistd_options(options).get("uid"), options["machine"].log_file
     if user is not None and os.geteuid() == 0 and log_file is not None and os.path.isfile(log_file):

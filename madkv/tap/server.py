@@ -1,13 +1,16 @@
 """The options and entry point of `twistd madkv-server`."""
 
 from functools import partial
+from pathlib import Path
 
 from twisted.application.service import IService
 from twisted.python import usage
 
+from madkv.client.certificates import STORE_DIRECTORY
 from madkv.host.local_addresses import LOOPBACK
 from madkv.limits import PARTITIONS_MAX
-from madkv.model.addresses import DEFAULT_ADDRESS, parse_address, parse_store_addresses, show_address
+from madkv.machine.options import StartOptions
+from madkv.model.addresses import DEFAULT_ADDRESS, Address, parse_address, parse_store_addresses, show_address
 from madkv.node.daemon import daemon
 from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
 from madkv.server.clustered import ClusteredServer
@@ -62,8 +65,29 @@ class Options(NodeOptions):
             self["setup"] = Setup(0, None, port, bind=LOOPBACK if host == "localhost" else host)
         elif not port:
             raise usage.UsageError("--listen: a durable store needs a fixed port; port 0 goes with --in-memory")
-        elif self["backer"] is not None:
-            self["directory"] = self.backer()
+        else:
+            self._configure_machine(None if self["listen"] is None else (host, port))
+
+    def _configure_machine(self, address: Address | None) -> None:
+        from madkv.tap.machine import under_twistd  # The other servers start faster without it.
+
+        machine = StartOptions(
+            dir=Path(STORE_DIRECTORY) if self["backer"] is None else self.backer(),
+            address=address,
+            new=bool(self["new"]),
+            insecure=bool(self["insecure"]),
+            tls=self["tls"],
+            http=self["http"] and show_address(self["http"]),
+        )
+        self["machine"] = under_twistd(machine, self)
+
+    def why_wait(self) -> str:
+        """Return what a restarting server still lacks of its network."""
+        if "machine" not in self:
+            return super().why_wait()
+        from madkv.machine.command_line import why_wait
+
+        return why_wait(self["machine"])
 
     def _refuse(self, names: tuple[str, ...], why: str) -> None:
         """Raise UsageError if one of these options, which would have no effect, is given."""
@@ -71,31 +95,13 @@ class Options(NodeOptions):
             if self[name] != self.defaults[name]:
                 raise usage.UsageError(f"--{name} {why}")
 
-    def machine_arguments(self) -> list[str]:
-        """Return the arguments with which `twistd madkv-start` does the same as this server without managers."""
-        words = [f"--{name}" for name in ("new", "insecure") if self[name]]
-        words += [f"--{name}={self[name]}" for name in ("log-level", "log-format")]
-        if "directory" in self:
-            words.append(f"--dir={self['directory']}")
-        if self["http"] is not None:
-            words.append(f"--http={show_address(self['http'])}")
-        if self["tls"] is not None:
-            words += [f"--tls-ca={self['tls'].ca}", f"--tls-cert={self['tls'].certificate}"]
-            words.append(f"--tls-key={self['tls'].key}")
-        if self["listen"] is not None:
-            words += ["--", self["listen"]]
-        return words
-
 
 def makeService(options: Options) -> IService:
     """Return the service for the server that the options describe. No file or port is opened yet."""
-    if "setup" not in options:
-        from madkv.tap import machine  # The other servers start faster without it.
+    if "machine" in options:
+        from madkv.tap import machine
 
-        start = machine.Options()
-        start.program, start.parent = options.program, options.parent
-        start.parseOptions(options.machine_arguments())
-        return machine.makeService(start)
+        return machine.makeService(options)
     setup = options["setup"]
     if options["in-memory"]:
         return daemon(options, setup, partial(ServerInMemory, setup))

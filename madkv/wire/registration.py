@@ -52,9 +52,7 @@ class SpreadReport:
     refused: Mapping[int, Reason] = _EMPTY
     """The partitions whose servers a machine could not start, with the reasons."""
     learners: Mapping[int, tuple[int, int]] | None = None
-    """By how many entries each of a leader's learners lags, and how many bytes of its snapshot it has acknowledged.
-    Leaders of 0.9.0 and older do not report it.
-    """
+    """By how many entries each of a leader's learners lags, and how many bytes of its snapshot it has acknowledged."""
 
 
 @attrs.frozen
@@ -88,8 +86,6 @@ class RegisterRequest(SpreadReport):
     """From a leader: the unresponsive standbys, listed as learners."""
     successor: int | None = None
     """The replica to which a leader is about to transfer its leadership. The managers probe it."""
-    ranks_evenly: bool = False
-    """Managers of 0.11.0 hold back some transfers of leadership until all machines have set this."""
 
 
 @attrs.frozen

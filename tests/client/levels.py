@@ -14,6 +14,6 @@ def stay_below_versions(monkeypatch: pytest.MonkeyPatch, *, ignores_fields: bool
     monkeypatch.setattr("madkv.contrib.twisted_testing.raise_to_latest_level", lambda replica: None)
     if ignores_fields:
         monkeypatch.setattr("madkv.client.coordination.store_ops.WITH_VERSIONS", b"")
-        for module in "madkv.server.reading", "madkv.wire.changes":
+        for module in "madkv.server.commands.scans", "madkv.wire.changes":
             monkeypatch.setattr(f"{module}.wants_versions", lambda box: False)
             monkeypatch.setattr(f"{module}.take_since", lambda box: 0)

@@ -125,7 +125,7 @@ def check(done: subprocess.CompletedProcess[str]) -> None:
     "case", [case for case in cases() if not case.is_fault_run], ids=lambda case: f"{case.package_set}: {case.name}"
 )
 def test_the_command_works_with_its_declared_packages(case: Case, runner: Runner) -> None:
-    if "bench::gateway" in case.name or "bench::queues" in case.name:
+    if "bench::gateway" in case.name:
         need("redis-server", "redis-tools")
     if "bench::conditions" in case.name:
         need("FUSE")

@@ -103,21 +103,25 @@ def test_the_record_of_a_released_directory_is_inferred(directory: DataDirectory
     assert record is not None and (record.tls, record.is_founder, record.join) == (TLSMode.MANAGED, False, None)
 
 
+def serve_with_the_release(directory: DataDirectory, address: tuple[str, int]) -> None:
+    (directory.root / "ADDRESSES").write_text(f"{address[0]}:{address[1]}\n")
+
+
 def test_changes_by_the_release_override_the_record(directory: DataDirectory) -> None:
     """After a rollback, version 0.1.0 may have served at another address, or forced a new cluster."""
     directory.save(RECORD)
     create(directory.root, "m.1", "s0.1", "s1.1", cluster="forced")
-    directory.copy_address(("moved", 1))
+    serve_with_the_release(directory, ("moved", 1))
     assert directory.read().record == attrs.evolve(RECORD, cluster="forced", address=("moved", 1), peers={})
 
 
 def test_the_release_may_finish_a_join_at_another_address(directory: DataDirectory) -> None:
-    directory.copy_address(("of-a-former-store", 1))
+    serve_with_the_release(directory, ("of-a-former-store", 1))
     directory.clear()
     directory.save(attrs.evolve(RECORD, cluster=""))
     create(directory.root, "m.1", "s0.1", "s1.1")
     assert directory.read().record == RECORD
-    directory.copy_address(("moved", 1))
+    serve_with_the_release(directory, ("moved", 1))
     assert directory.read().record == attrs.evolve(RECORD, address=("moved", 1))
 
 
@@ -150,7 +154,7 @@ def test_a_machine_that_the_release_left_catching_up_does_not_move_to_the_defaul
     with pytest.raises(Rejected, match=r"repeat its --join$"):
         plan(bare, directory.read())
     assert plan(attrs.evolve(bare, alone=True), directory.read()).queried == (SEED,)  # It may be the last copy.
-    directory.copy_address(LOOPBACK)
+    serve_with_the_release(directory, LOOPBACK)
     assert plan(bare, directory.read()).queried == (SEED,)
 
 
@@ -170,7 +174,7 @@ GROWN: Log = [JOIN, Join(THIRD.disk, ("kv2", 3777))]
 def write_stale_peer(directory: DataDirectory, log: Log, recorded: list[int] | None) -> None:
     """Create machine 1, whose caches list machines 0 and 2. Without `recorded` peers, it has no record."""
     write_joiner(directory.root, [*GROWN, *log], [], level=4)
-    directory.copy_address(JOIN.address)
+    serve_with_the_release(directory, JOIN.address)
     for node in ("m.1", "s0.1"):
         (directory.root / node / "ADDRESSES").write_text("arguments \nm.0 kv0:3777\nm.2 kv2:3777\n")
     if recorded is not None:

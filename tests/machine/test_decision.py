@@ -339,5 +339,5 @@ def test_a_machine_does_not_start_beside_a_version_that_would_shut_it_out(
             return str(error)
         return ""
 
-    assert refusal(is_too_old=True).startswith("kv2:1 runs MadKV 0.6.0 or older") == is_refused
-    assert "0.6.0" not in refusal(is_too_old=False)
+    assert refusal(is_too_old=True).startswith("kv2:1 runs MadKV 0.11.0 or older") == is_refused
+    assert "0.11.0" not in refusal(is_too_old=False)

@@ -14,6 +14,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import InvalidArgument, Rejected
 from madkv.machine import backup_splits
 from madkv.machine.command_line import request_of
+from madkv.machine.options import StartOptions
 from madkv.model.ranges import RESTORING_PREFIX, KeyRange
 from madkv.model.settings import Settings
 from madkv.operate.backups.backup_file import BackupPoint, BackupWriter
@@ -89,7 +90,7 @@ def test_no_split_divides_the_markers_of_a_restore(tmp_path: Path) -> None:
 )
 def test_invalid_options_are_refused(words: list[str], message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
-        request_of(cli._parser().parse_args(["start", "--like", "b", *words]), None)
+        request_of(StartOptions.of(cli._parser().parse_args(["start", "--like", "b", *words])), None)
 
 
 @pytest.mark.gate

@@ -19,6 +19,7 @@ from madkv import cli
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Denied, InvalidArgument
 from madkv.machine.command_line import request_of
+from madkv.machine.options import StartOptions
 from madkv.model.addresses import parse_address
 from madkv.storage.directory.machine_record import RECORD_FILE
 from tests.processes import Process, madkv, madkv_command, madkv_refusal, wait_until_it_survives
@@ -118,7 +119,7 @@ def test_all_processes_exit_together(tmp_path: Path) -> None:
 )
 def test_invalid_partitions_are_refused(words: list[str], message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
-        request_of(cli._parser().parse_args(["start", *words]), None)
+        request_of(StartOptions.of(cli._parser().parse_args(["start", *words])), None)
 
 
 @pytest.mark.gate

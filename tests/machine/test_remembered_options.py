@@ -10,6 +10,7 @@ from madkv.machine.answers import Answer, Peer
 from madkv.machine.command_line import request_of
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.decision import Local, Phase, Request, Secret, Source, decide, plan
+from madkv.machine.options import StartOptions
 from madkv.machine.startup import Startup
 from madkv.storage.directory.machine_record import MachineRecord, TLSMode
 
@@ -68,5 +69,5 @@ def test_insecure_outlasts_a_start_on_loopback_but_not_one_with_tls(first: Reque
 def test_the_peers_option_keeps_the_listen_address_and_names_unless_the_machine_has_moved() -> None:
     record = attrs.evolve(JOINED, address=LOOPBACK, listen=("127.0.0.1", 2), names=("kv.example",))
     for peers, expected in (("127.0.0.1:1", (record.listen, record.names)), ("127.0.0.1:3", (None, ()))):
-        request = request_of(cli._parser().parse_args(["start", "--peers", peers]), record)
+        request = request_of(StartOptions.of(cli._parser().parse_args(["start", "--peers", peers])), record)
         assert (request.listen, request.names) == expected

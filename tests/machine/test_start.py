@@ -38,8 +38,7 @@ def test_data_survives_a_kill_and_an_address_change(tmp_path: Path) -> None:
         assert len(client.scan(b"", b"~")) == 100
         assert again.stop() == 0
         assert again.lines["stderr"] == []
-    (tmp_path / "ADDRESSES").unlink()
-    with StoreProcess(tmp_path) as moved, BlockingClient(managers=moved.address) as client:
+    with StoreProcess(tmp_path, address=free_address()) as moved, BlockingClient(managers=moved.address) as client:
         assert moved.address != store.address
         assert len(client.scan(b"", b"~")) == 100
 

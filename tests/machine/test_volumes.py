@@ -45,7 +45,7 @@ def test_a_machine_starts_on_mount_points(tmp_path):
         echo $(ls data) $(stat -c %a data/tls/ca.key)
     """
     found = on_volumes(tmp_path, "data data/tls data/s0.0", script)[-1]
-    assert found == "ADDRESSES CRASH MACHINE lost+found m.0 s0.0 tls 600"
+    assert found == "CRASH MACHINE lost+found m.0 s0.0 tls 600"
 
 
 def test_a_trial_cluster_starts_and_ends_on_a_mount_point(tmp_path):

@@ -14,6 +14,6 @@ from madkv.replica.interfaces import Tuning
 if __name__ == "__main__":
     with (
         patch("madkv.replica.integrity.scrub.FIRST_SECONDS", PERIOD_SECONDS),
-        patch("madkv.node.node.Tuning", partial(Tuning, flush_writes=8, log_entries_kept=4)),
+        patch("madkv.node.environment.Tuning", partial(Tuning, flush_writes=8, log_entries_kept=4)),
     ):
         sys.exit(main())

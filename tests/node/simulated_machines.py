@@ -17,9 +17,10 @@ from madkv.manager.manager import Manager
 from madkv.model.addresses import Address, show_address
 from madkv.model.partitions import MANAGERS, group_name
 from madkv.model.settings import Settings
+from madkv.node.dependencies import Dependencies
+from madkv.node.healer import Healer
 from madkv.node.node import Node
 from madkv.node.options import Setup
-from madkv.node.replica_host import Dependencies
 from madkv.node.snapshot_queue import SnapshotQueue
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import InlineDisk
@@ -93,8 +94,16 @@ class Machine:
         )
         settings = None if self.number else Settings(1, (self.address,))
         nodes = [
-            ClusteredServer(setup, self, [self.address, *seeds], may_begin_serving=None),
-            Manager(attrs.evolve(setup, partition=MANAGERS), self, settings, joins=self.first, observer=None, ca=None),
+            ClusteredServer(setup, self, [self.address, *seeds], may_begin_serving=None, healer=Healer),
+            Manager(
+                attrs.evolve(setup, partition=MANAGERS),
+                self,
+                settings,
+                joins=self.first,
+                observer=None,
+                ca=None,
+                healer=Healer,
+            ),
         ]
         self.host(nodes)
 

@@ -1,16 +1,16 @@
-"""A separate daemon beside nodes that lack the floor of the format levels. tests/e2e tries that with real releases."""
+"""A separate daemon beside nodes that are too old. tests/e2e tries that with real releases."""
 
 import sys
 from types import SimpleNamespace
 
 import pytest
 
-from madkv.levels import FLOOR
+from madkv.levels import FLOOR, NO_OLDER_PEERS_LEVEL
 from madkv.node.daemon import _VersionCheck
 from madkv.status import query
 from madkv.storage.directory.directory import IDENTITY_FILE, Identity
 
-OLD = {"cluster": "ours", "known_level": FLOOR - 1}
+OLD = {"cluster": "ours", "version": "0.11.0"}
 
 
 @pytest.fixture
@@ -27,18 +27,23 @@ def start(tmp_path, monkeypatch):
 
 
 def test_a_daemon_with_an_old_directory_refuses_to_start_beside_an_old_node(start):
-    with pytest.raises(SystemExit, match=r"kv0:3666 runs MadKV 0\.6\.0 or older"):
-        start(FLOOR - 1, OLD)
+    with pytest.raises(SystemExit, match=r"kv0:3666 runs MadKV 0\.11\.0 or older"):
+        start(FLOOR, OLD)
 
 
 def test_a_daemon_also_asks_the_nodes_that_a_manager_names(start):
     with pytest.raises(SystemExit, match="kv1:3777 runs"):
-        start(1, OLD | {"known_level": FLOOR, "nodes": {"s0.1": {"address": "kv1:3777"}}})
+        start(1, OLD | {"version": "0.12.0", "nodes": {"s0.1": {"address": "kv1:3777"}}})
 
 
 @pytest.mark.parametrize(
     ("layout", "status"),
-    [(FLOOR, OLD), (1, OLD | {"known_level": FLOOR}), (1, OLD | {"cluster": "theirs"}), (1, "")],
+    [
+        (NO_OLDER_PEERS_LEVEL, OLD),
+        (1, OLD | {"version": "0.12.0"}),
+        (1, OLD | {"cluster": "theirs"}),
+        (1, query.NoStatus()),
+    ],
     ids=["no way back", "recent node", "another cluster", "no response"],
 )
 def test_a_daemon_starts_otherwise(start, layout, status):

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from madkv.client.certificates import PLACES
-from madkv.node.process import EXIT_REMOVED, STOP_SECONDS_MAX
+from madkv.node.environment import STOP_SECONDS_MAX
+from madkv.node.process import EXIT_REMOVED
 from madkv.tap.manager import Options as ManagerOptions
 from madkv.tap.server import Options as ServerOptions
 from tests.needs import need

@@ -43,8 +43,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
         with BlockingClient(process.address) as client:
             for number in range(4):
                 client.put(str(number), bytes(MIB))
-        for name in "ADDRESSES", "MACHINE":
-            (pointer / name).write_bytes((data / name).read_bytes())
+        (pointer / "MACHINE").write_bytes((data / "MACHINE").read_bytes())
         yield {"STORE": str(pointer), "MADKV_ADDRESS": process.address}
 
 

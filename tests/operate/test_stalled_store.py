@@ -55,7 +55,7 @@ def test_a_server_that_misses_one_query_is_not_left_out(durable_store, monkeypat
 
     monkeypatch.setattr(survey, "ask_statuses", ask_statuses)
     status, output = cli.main([*words, "--address", durable_store.address]), "".join(capfd.readouterr())
-    assert isinstance(missed[0], queries.Slow)
+    assert queries.is_slow(missed[0])
     assert status == 0 and "does not answer" not in output, output
 
 

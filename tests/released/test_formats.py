@@ -3,16 +3,13 @@
 import json
 from pathlib import Path
 
-import attrs
 import pytest
 
-from madkv.levels import FLOOR, is_mark
-from madkv.raft.messages import SnapshotChunk
+from madkv.levels import is_mark
 from madkv.state import operations
-from madkv.wire import peer
-from tests.released.formats import FORMATS, MARK, SINGLE_WRITES, message_of
+from tests.released.formats import FORMATS, MARK, SINGLE_WRITES
 
-ONLY_READ = {1: ("entry 0", "entry 1", "entry 2", "message SnapshotPiece")}
+OBSOLETE = {1: ("entry 0", "entry 1", "entry 2", "message SnapshotPiece")}
 """The samples that this version does not write any more, by level."""
 
 
@@ -22,7 +19,7 @@ def recorded(level: int) -> dict[str, str]:
 
 @pytest.mark.parametrize("level", FORMATS)
 def test_encodings_are_unchanged(level: int) -> None:
-    written = {name: data for name, data in recorded(level).items() if name not in ONLY_READ.get(level, ())}
+    written = {name: data for name, data in recorded(level).items() if name not in OBSOLETE.get(level, ())}
     assert FORMATS[level]() == written
 
 
@@ -30,7 +27,6 @@ def test_the_checksum_of_a_mark_is_unchanged() -> None:
     assert is_mark(MARK)
 
 
-def test_single_writes_and_snapshot_chunks_of_level_1_are_decoded() -> None:
-    *entries, chunk = (bytes.fromhex(recorded(1)[name]) for name in ONLY_READ[1])
+def test_single_writes_of_level_1_are_decoded() -> None:
+    entries = [bytes.fromhex(recorded(1)[name]) for name in OBSOLETE[1] if name.startswith("entry")]
     assert [operations.decode(entry) for entry in entries] == [(1234, each) for each in SINGLE_WRITES]
-    assert peer.decode(chunk) == attrs.evolve(message_of(SnapshotChunk), level=FLOOR, size_bytes=0)

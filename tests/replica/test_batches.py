@@ -201,7 +201,7 @@ class BatchesTest(ReplicaTestCase):
         """
         group, leader, session = self.begin()
         cycles: list[bool] = []
-        handle_ready = leader.replica._handle_ready
+        handle_ready = leader.replica._ready.handle
         self.patch(leader.replica._cycles, "_handle_ready", lambda: cycles.append(True) or handle_ready())
         self.submit(leader, puts(session, 1, b"a"))
         group.settle()

@@ -244,7 +244,7 @@ class FarBehindTest(ReplicaTestCase):
         """Otherwise entries could arrive faster than they are applied, and the backlog would grow without bound."""
         group = self.make(3, applied_per_slice=2, unapplied_entries=10)
         leader, follower = group.elect(0), group.machines[1].replica
-        handle_ready = follower._handle_ready
+        handle_ready = follower._ready.handle
         applied: list[int] = []
 
         def count() -> None:

@@ -70,7 +70,7 @@ class MuxTests(SynchronousTestCase):
             (codec.HELLO, codec.hello_fields("s7"), b"s0"),
             (codec.STATUS, field(b"to", b"s1"), b"s1"),
             (codec.STATUS, b"", b"s0"),
-            (codec.PUT, field(b"key", b"to") + blob(b"value", b"m"), b"s0"),
+            (b"Put", field(b"key", b"to") + blob(b"value", b"m"), b"s0"),
         ):
             self.setUp()
             message = codec.request(1, command, fields)
@@ -89,7 +89,7 @@ class MuxTests(SynchronousTestCase):
             self.assertEqual(self.mux.admission.count, 0)
 
     def test_a_long_first_message_is_routed_before_it_is_complete(self) -> None:
-        put = codec.request(1, codec.PUT, field(b"key", b"k") + blob(b"value", bytes(2 * FIRST_BYTES_MAX)))
+        put = codec.request(1, b"Put", field(b"key", b"k") + blob(b"value", bytes(2 * FIRST_BYTES_MAX)))
         transport = self.connect()
         transport.protocol.dataReceived(put[: FIRST_BYTES_MAX - 1])
         self.assertEqual(self.received(), {})

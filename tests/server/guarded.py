@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 from madkv.errors import MadKVError
 from madkv.model.rights import Row, Table
 from madkv.replica.replica import Replica
-from madkv.server.service import ServerFactory
+from madkv.server.context import ServerContext
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -27,7 +27,7 @@ def table(version: int, *, is_closed: bool = True, **programs: Row) -> Table:
     return Table(version, is_closed, programs=programs)
 
 
-def serve(clock: Clock, replica: Replica) -> ServerFactory:
+def serve(clock: Clock, replica: Replica) -> ServerContext:
     """Return the service of a clustered server on this replica."""
     fsm: Any = replica.state_machine
     return server_factory(clock, replica, b"s0", b"", ownership=lambda: fsm.ownership)

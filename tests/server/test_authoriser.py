@@ -31,7 +31,7 @@ def test_a_server_with_tls_closes_a_connection_without_a_certificate() -> None:
     factory: Any = serve(clock, Alone(clock, StateMachine).replica)
     factory.port = SimpleNamespace(credentials=SimpleNamespace(), is_closed=False, has_late_tls=False)
     anonymous, operator = Client(factory), Client(factory, OPERATOR)
-    anonymous.send(codec.PUT, field(b"key", b"a") + field(b"value", b"1"))
+    anonymous.send(b"Put", field(b"key", b"a") + field(b"value", b"1"))
     assert anonymous.transport.disconnected and not anonymous.answers()
     assert b"value" not in operator.call(codec.GET, field(b"key", b"a"))
 

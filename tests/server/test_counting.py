@@ -54,7 +54,7 @@ def test_requests_are_counted_by_kind_and_latency() -> None:
     factory.startFactory()
     client = Client(factory)
     for command, fields, seconds in (
-        (codec.PUT, KEY + VALUE, 0.0002),
+        (b"Put", KEY + VALUE, 0.0002),
         (codec.GET, KEY, 0.03),
         (codec.SCAN, field(b"start", b"") + field(b"end", b"z"), 0.0),
         (codec.GET, KEY, 20.0),
@@ -83,7 +83,7 @@ def test_requests_are_counted_by_kind_and_latency() -> None:
 def test_rejected_requests_are_counted_only_as_errors() -> None:
     factory = server_factory(Clock(), RefusingReplica(), b"s0", b"boot")
     client = Client(factory)
-    for command, fields in ((codec.PUT, KEY + VALUE), (codec.GET, KEY), (codec.PUT, KEY)):
+    for command, fields in ((b"Put", KEY + VALUE), (codec.GET, KEY), (b"Put", KEY)):
         assert b"_error" in client.call(command, fields)
     assert dict(factory.errors) == {"Busy": 2, "InvalidArgument": 1}
     assert not any(any(times.counts) for times in factory.times.values())

@@ -44,7 +44,7 @@ class DamagedReadsTest(SynchronousTestCase):
         self.assertEqual([each[b"_error_code"] for each in answers], [Rejected.code] * count)
         self.assertNotIn(b"data.mdb", answers[0][b"_error_description"], "the details may name another program's key")
         self.assertEqual((self.marks[0], self.failures), ("data.mdb: a record is damaged", []))
-        self.assertNotIn(b"_error", self.client.call(codec.PUT, KEY + VALUE))
+        self.assertNotIn(b"_error", self.client.call(b"Put", KEY + VALUE))
 
     def test_a_get_is_refused(self) -> None:
         self.client.send(codec.GET, KEY)

@@ -204,7 +204,7 @@ class LockWaitsTest(SynchronousTestCase):
     def test_lock_waits_time_out(self) -> None:
         """Otherwise clients would consider the server dead. They report the reason to their users, and retry."""
         self.send((PUT, b"b", b"3"))
-        self.other.send(codec.PUT, field(b"key", b"b") + blob(b"value", b"3"))
+        self.other.send(b"Put", field(b"key", b"b") + blob(b"value", b"3"))
         self.other.send(codec.GET, field(b"key", b"b"))
         self.other.send(codec.WATCH, field(b"start", b"") + field(b"after", b"x"))
         self.clock.pump([POLL_SECONDS] * int(WAIT_SECONDS / POLL_SECONDS - 1))

@@ -18,7 +18,7 @@ from tests.replica.stepped import TICK_SECONDS, Group
 from tests.server.guarded import Program, serve, table
 
 KEY = field(b"key", b"k")
-GET, PUT = (codec.GET, KEY), (codec.PUT, KEY + blob(b"value", b"v"))
+GET, PUT = (codec.GET, KEY), (b"Put", KEY + blob(b"value", b"v"))
 OPEN_SESSION = codec.OPEN_SESSION, field(b"client_id", b"o" * 16)
 
 
@@ -139,7 +139,7 @@ def test_a_read_waits_for_a_client_that_does_not_read(leader: Leader, gives_up: 
 
 
 def test_a_large_write_waits_for_backpressure(alone: Leader) -> None:
-    large = codec.PUT, KEY + blob(b"value", bytes(LARGE_CALL_BYTES))
+    large = b"Put", KEY + blob(b"value", bytes(LARGE_CALL_BYTES))
     small, first = alone.program("small"), alone.program("first")
     alone.machine.disk.is_fast = False
     small.send(*PUT)

@@ -45,7 +45,7 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual((self.clock.getDelayedCalls(), self.factory.in_flight.count), ([], 0))
 
     def put(self, key: bytes, value: bytes = b"v") -> None:
-        self.assertIn(b"found", self.writer.call(codec.PUT, field(b"key", key) + blob(b"value", value)))
+        self.assertIn(b"found", self.writer.call(b"Put", field(b"key", key) + blob(b"value", value)))
 
     def send(self, after: bytes | None, start: bytes = b"", before: bytes | None = None, seconds: int = 5) -> None:
         self.client.send(codec.WATCH, WatchRange(start, before, after, seconds).request())
@@ -78,7 +78,7 @@ class WatchTest(SynchronousTestCase):
         self.put(b"c", b"3")
         self.clock.advance(0)
         self.assertEqual((self.client.answers(), self.factory.watches.waiting), ([], 1))
-        self.writer.call(codec.DELETE, field(b"key", b"a"))
+        self.writer.call(b"Delete", field(b"key", b"a"))
         self.put(b"b", b"4")
         self.clock.advance(0)
         entries, position = self.answer()

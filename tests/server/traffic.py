@@ -102,9 +102,9 @@ def load(server: ServerProcess, pairs: list[tuple[bytes, bytes]]) -> None:
             batch = pairs[start : start + 500]
             connection.send(
                 b"".join(
-                    codec.request(tag, codec.PUT, field(b"key", key) + blob(b"value", value))
+                    codec.request(tag, b"Put", field(b"key", key) + blob(b"value", value))
                     for tag, (key, value) in enumerate(batch)
                 )
             )
             for _ in batch:
-                codec.raise_if_error(connection.box(), codec.PUT)
+                codec.raise_if_error(connection.box(), b"Put")

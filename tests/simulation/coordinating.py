@@ -13,8 +13,9 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from madkv.server import reading, watches
-from madkv.server.reading import ReadHandlers
+from madkv.server import watches
+from madkv.server.commands import gets, scans
+from madkv.server.commands.gets import Gets
 from madkv.server.txn.recovery import OtherPartitions
 from madkv.server.txn.resolve import Resolver
 from madkv.state.prepared import PreparedTransactions
@@ -22,7 +23,7 @@ from madkv.wire.two_phase import QUERY_STATUS
 from tools.sim.coordination import ACCOUNTS, CoordinationSimulation, Worker
 from tools.sim.logs import silence_logs
 
-_answer, _settle = ReadHandlers._values_answer, OtherPartitions.settle
+_answer, _settle = Gets.values_answer, OtherPartitions.settle
 
 
 def _read_on(self: Any, keys: Any, began: Any, tag: Any, get: Any, fields: Any = b"", blocked: Any = ()) -> Any:
@@ -55,9 +56,10 @@ class Bank(CoordinationSimulation):
 
 MUTATIONS: dict[str, list[tuple[Any, str, Callable[..., Any]]]] = {
     "reads ignore prepared transactions": [
-        (reading, "check_free", lambda *_: None),
+        (gets, "check_free", lambda *_: None),
+        (scans, "check_free", lambda *_: None),
         (watches, "check_free", lambda *_: None),
-        (ReadHandlers, "_values_answer", _read_on),
+        (Gets, "values_answer", _read_on),
         (Resolver, "undecided", lambda *_: None),
         (Resolver, "value_of", lambda self, key, get: get(key)),
     ],

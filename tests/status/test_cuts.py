@@ -52,14 +52,6 @@ def test_a_machine_that_has_no_address_any_more_is_named_by_its_nodes():
     assert list(cut_problems(statuses, {"s0.1": "kv1:1", "s0.2": ""})) == ["kv1:1 cannot connect to s0.2" + ADVICE]
 
 
-def test_a_node_that_is_too_old_is_reported_as_that_and_not_as_a_cut():
-    store = Store(3, 3)
-    store.cut(1, 2, groups=["s0"])
-    store.change("s0@kv2:1", known_level=7)
-    (line,) = store.poll().ailments
-    assert line.endswith("does not know format level 8: upgrade it")
-
-
 def test_separate_daemons_are_named_by_their_nodes():
     store = Store(3, 3)
     for number in range(3):

@@ -14,7 +14,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.io import connection
 from madkv.errors import MadKVError, ProtocolError, TLSError
 from madkv.model.partitions import PartitionMap
-from madkv.status.query import Late, Slow, ask, ask_map, ask_status, failure_reason
+from madkv.status.query import Cause, NoStatus, ask, ask_map, ask_status, failure_reason
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, blob, field, parse_boxes
@@ -78,7 +78,7 @@ def test_an_expired_certificate_is_reported(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path, ["m"])
     mine, expired = certificates.of("client"), certificates.issue("m-old", "madkv://manager/m", ["127.0.0.1"], days=-1)
     with impersonating(expired) as address:
-        assert ask_status(address, mine) == "its certificate has expired"
+        assert ask_status(address, mine).why == "its certificate has expired"
 
         def notice(line: str) -> None:
             raise MadKVError(line)  # otherwise the client would keep waiting
@@ -98,7 +98,7 @@ def test_the_reason_for_an_unreachable_node_is_reported() -> None:
         (OSError(errno.EMFILE, "Too many open files"), "Too many open files"),
         (ProtocolError("not an AMP box"), "not an AMP box"),
     ):
-        assert failure_reason(error) == fault
+        assert failure_reason(error).why == fault
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
@@ -107,5 +107,5 @@ def test_a_port_that_accepts_and_stays_silent_is_slow_and_a_closed_one_is_not(ha
     files = Certificates(tmp_path, ["m"]).of("client") if has_tls else None
     with socket.create_server(("127.0.0.1", 0)) as paused:
         address = f"127.0.0.1:{paused.getsockname()[1]}"
-        assert isinstance(ask_status(address, files, seconds_max=0.1), Slow)
-    assert not isinstance(ask_status(address, files), Late)
+        assert ask_status(address, files, seconds_max=0.1).cause is Cause.SLOW
+    assert ask_status(address, files) == NoStatus()

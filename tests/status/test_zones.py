@@ -8,8 +8,8 @@ from madkv.monitor.metrics import _of_placement
 from madkv.monitor.view import View
 from madkv.operate.status import facts
 from madkv.status import zones
-from madkv.status.query import Slow, read_status
-from tests.status.canned import Store
+from madkv.status.query import read_status
+from tests.status.canned import SLOW, Store
 
 
 def zoned(letters, voters=3, **spread):
@@ -86,7 +86,7 @@ def test_an_outdated_label_or_an_unfit_voter_gives_no_safety(change):
 def test_a_zone_is_named_once_all_of_its_machines_are_silent():
     store, line = zoned("abcabc"), "no machine in zone c answers"
     cluster = store.poll([2, 5])
-    assert line in cluster.ailments and line in store.poll([2, 5], Slow()).ailments
+    assert line in cluster.ailments and line in store.poll([2, 5], SLOW).ailments
     assert cluster.warnings[0].endswith("start, repair or wait for kv2:1, kv5:1")
     assert line not in store.poll([2]).ailments
 

@@ -15,6 +15,7 @@ from madkv.errors import MadKVError
 from madkv.machine.data_directory import DataDirectory
 from madkv.storage.batch import Batch
 from madkv.storage.directory.directory import READERS_FILE
+from madkv.storage.directory.machine_record import MachineRecord, TLSMode
 from madkv.storage.offline.compaction import compact
 from madkv.storage.records import DiskFull
 from madkv.storage.room import RESERVE_BYTES_MIN
@@ -79,11 +80,11 @@ def write_small_files(path: Path) -> None:
         stores.commit(store, batch := Batch(entries=(stores.entry(1, payload=bytes(100_000)),)))
         store.keep_allocated(RESERVE_BYTES_MIN)
         store.allocate()
-        DataDirectory(path).copy_address(("127.0.0.1", 1))
+        DataDirectory(path).save(MachineRecord(("127.0.0.1", 1), TLSMode.OFF))
     fill(path / "fill")
     directory = DataDirectory(path)
     directory.lock()
-    directory.copy_address(("127.0.0.1", 2))
+    directory.save(MachineRecord(("127.0.0.1", 2), TLSMode.OFF))
     with closing(stores.opened(node, sync=True)) as store:
         assert tuple(stores.log_of(store)) == batch.entries
 

@@ -63,7 +63,6 @@ def just(root, line):
         ("p3::crashfuzz seed=4", "/fuzz-5-yes.log|seed=4|TLS=|"),
         ("sim::run kind=spread 10", "|run|10|kind=spread|TLS=|"),
         ("sim::replay mistake=x page=yes", "replay|mistake=x|page=yes|TLS=|"),
-        ("bench::cpu tls=yes runs=1", "|runs=1|TLS=tls|"),
         ("start tls=yes", "/tls/s0.key|TLS=tls|"),
     ],
 )

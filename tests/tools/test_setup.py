@@ -108,7 +108,7 @@ def test_justw_passes_tls_on_where_the_recipe_needs_it(checkout: Path) -> None:
         return call(checkout, f"{checkout}/justw", *words)[0][-1]
 
     assert last_word("chaos::partitions", "tls=no") == "tls=no"
-    assert last_word("bench::cpu", "tls=yes") == last_word("bench", "cpu", "tls=yes") == "tls=yes"
+    assert last_word("bench::ratios", "tls=yes") == last_word("bench", "ratios", "tls=yes") == "tls=yes"
     assert last_word("cluster::up", "tls=no") == "tls=no"
     assert last_word("p2::service", "m", "tls=yes") == "m"
     (checkout / "tls=yes.m").mkdir()

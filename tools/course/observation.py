@@ -55,7 +55,7 @@ class Observation:
         if self._map is None:
             status = ask_status(self._address)
             # A member of a cluster cannot tell how large that is.
-            return {} if isinstance(status, str) or "cluster" in status else {NodeId(0, None): status}
+            return {} if not isinstance(status, dict) or "cluster" in status else {NodeId(0, None): status}
         with suppress(MadKVError):
             return survey_cluster(self._address, require_all=False).statuses
         return {}

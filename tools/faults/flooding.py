@@ -67,7 +67,7 @@ class Flooder:
         self._silent: dict[socket.socket, None] = {}
         self._tag = 0
         self.counts = Counts()
-        self._partial_boxes = [(server, _partial_box(codec.PUT, BOX_BYTES_MAX))] * (half - half // 2)
+        self._partial_boxes = [(server, _partial_box(b"Put", BOX_BYTES_MAX))] * (half - half // 2)
         peer_box = _partial_box(codec.PEER_HELLO, PEER_BOX_BYTES_MAX)  # The command routes it to the peer service.
         self._partial_boxes += [(machines[number % len(machines)], peer_box) for number in range(half // 2)]
 
@@ -135,7 +135,7 @@ class Flooder:
                     if not rest:
                         self._tag += 1
                         key = field(b"key", b"flood-%d" % (self._tag % FLOOD_KEYS))
-                        rest = memoryview(codec.request(self._tag, codec.PUT, key + VALUE))
+                        rest = memoryview(codec.request(self._tag, b"Put", key + VALUE))
                     rest = rest[connection.send(rest) :]
             except BlockingIOError:
                 pass
@@ -147,7 +147,7 @@ class Flooder:
     def _read_nothing(self) -> None:
         """Request maximum-size values without reading the responses."""
         connection = self._connect(self._server, receive_bytes=4 * KIB)
-        put = codec.request(1, codec.PUT, field(b"key", b"unread") + VALUE)
+        put = codec.request(1, b"Put", field(b"key", b"unread") + VALUE)
         gets = b"".join(codec.request(tag, codec.GET, field(b"key", b"unread")) for tag in range(2, UNREAD_CALLS))
         self._send_and_hold(connection, put + gets, self._read_nothing)
 

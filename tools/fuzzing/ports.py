@@ -23,7 +23,7 @@ from madkv.raft.configuration import Member
 from madkv.raft.messages import Heartbeat, Message
 from madkv.replica.replica import Replica
 from madkv.rpc.server import RPCServerFactory
-from madkv.server.service import ServerFactory
+from madkv.server.context import ServerContext
 from madkv.state.operations import AssignRanges
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
@@ -171,7 +171,7 @@ def clustered_server(data: bytes) -> None:
     _server(data, clock, replica, server_factory(clock, replica, b"s0", b"", Status, lambda: fsm.ownership))
 
 
-def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory) -> None:
+def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerContext) -> None:
     if HONEST in data or b"session" in data:
         return  # keys and session ids are not secrets, so input that guesses them may act as the honest client
     factory.scan_page_pairs = 2
@@ -211,7 +211,7 @@ def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory)
             else:
                 sequence += 1
                 fields = field(b"key", HONEST) + blob(b"value", b"%d" % sequence)
-                answer = honest.call(codec.SWAP, fields + session_fields(session, sequence, sequence))
+                answer = honest.call(b"Swap", fields + session_fields(session, sequence, sequence))
                 assert codec.take_value(answer) == (b"%d" % (sequence - 1) if sequence > 1 else None)
             fuzzed.check_responses()
             if fuzzed.is_dropped:
@@ -246,13 +246,13 @@ def _all_pairs(honest: Connection) -> dict[bytes, bytes]:
 
 def _simple_call(draw: Draw, fuzzed: FuzzedConnection, pairs: dict[bytes, bytes], owned: Ownership | None) -> None:
     """Send a well-formed request and check its response against the model, unless the stream is desynchronised."""
-    command = draw.choice((codec.PUT, codec.SWAP, codec.GET, codec.DELETE, codec.SCAN))
+    command = draw.choice((b"Put", b"Swap", codec.GET, b"Delete", codec.SCAN))
     key, value = draw.choice(KEYS), draw.text()
     fuzzed.check_responses()
     if command == codec.SCAN:
         tag = fuzzed.request(command, field(b"start", key[:511]) + field(b"end", draw.choice(KEYS)[:511]))
     else:
-        has_value = command in (codec.PUT, codec.SWAP)
+        has_value = command in (b"Put", b"Swap")
         tag = fuzzed.request(command, field(b"key", key) + (blob(b"value", value) if has_value else b""))
     answer = fuzzed.check_responses().get(tag)
     if fuzzed.is_desynchronised:
@@ -272,10 +272,10 @@ def _simple_call(draw: Draw, fuzzed: FuzzedConnection, pairs: dict[bytes, bytes]
     old = pairs.get(key)
     if command == codec.GET:
         assert codec.take_value(answer) == old
-    elif command == codec.SWAP:
+    elif command == b"Swap":
         assert codec.take_value(answer) == old
         pairs[key] = value
-    elif command == codec.PUT:
+    elif command == b"Put":
         assert codec.take_found(answer) is (old is not None)
         pairs[key] = value
     else:

@@ -127,7 +127,7 @@ def parsed(fields: bytes) -> Box:
 def answers(data: bytes) -> None:
     """Responses, as clients, servers and managers decode them."""
     draw = Draw(data)
-    command = draw.choice((codec.GET, codec.PUT, codec.SCAN, codec.HELLO))
+    command = draw.choice((codec.GET, b"Put", codec.SCAN, codec.HELLO))
     box = drawn_box(draw)
     for take in (codec.take_boot, codec.take_found, codec.take_value):
         refused(MadKVError, lambda: take(box))  # noqa: B023

@@ -55,7 +55,7 @@ class Server:
 
     def put(self, value: int) -> None:
         """Write a number."""
-        self.client.call(codec.PUT, field(b"key", b"k") + blob(b"value", b"%d" % value))
+        self.client.call(b"Put", field(b"key", b"k") + blob(b"value", b"%d" % value))
         self.tell(f"writes PUT k {value}")
 
     def watch(self, after: bytes | None) -> tuple[list[tuple[bytes, bytes | None]] | None, bytes]:

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from madkv.client.coordination.changes import Change, new_change
 from madkv.client.coordination.positions import KeyRange, Position
-from madkv.errors import ProtocolError
+from madkv.errors import ProtocolError, TooOld
 from madkv.limits import WATCH_SECONDS_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
@@ -122,10 +122,8 @@ class GroupWatch:
             request = WatchRange(self._resuming[0][0], self._resuming[-1][1])
             request.keys = []  # It validates no read, so it need not wait for a lock.
             return codec.WATCH, request.request() + codec.integer(b"since", min(part[2] for part in self._resuming))
-        if self._position is None and self._is_page_next:
-            return codec.PAGE, self._page_request() + POSITIONED
         if self._position is None:
-            return codec.WATCH, self.position_request()
+            return codec.PAGE, self._page_request() + POSITIONED
         if self.is_read:
             return codec.WATCH, self._long_poll + field(b"after", self._position)
         if not self._unread:
@@ -150,7 +148,7 @@ class GroupWatch:
             return None if b"fresh" in response else self._take_page(response)
         position = codec.take_answer_field(response, b"position")
         if b"fresh" in response:
-            return self._take_gap(position)
+            return self._take_gap()
         entries = self._decode(response)
         if self._resuming:
             self._resuming, self._starts, self._indexes = [], [b""], [0]
@@ -170,12 +168,10 @@ class GroupWatch:
         self._is_page_next = self._page is None
         return found
 
-    def _take_gap(self, position: bytes) -> list[list[Change]] | None:
+    def _take_gap(self) -> list[list[Change]] | None:
         if self._resuming:
             self._unread.extendleft(reversed(self._resuming))
             self._resuming = []
-        elif self._position is None:
-            self._position, self._is_page_next = position, True
         elif self._progress.can_resume:
             self._begin()
         else:
@@ -218,9 +214,8 @@ class GroupWatch:
         self._progress.position = self._progress.position.raised(self._subranges, before, number)
 
     def _take_page(self, response: Box) -> list[list[Change]]:
-        if self._position is None and b"position" not in response:  # A server of 0.11.0 must be asked for it first.
-            self._is_page_next = False
-            return []
+        if self._position is None and b"position" not in response:
+            raise TooOld("a watch needs servers of MadKV 0.12.0 or later: upgrade the store")
         pairs = codec.decode_pairs(codec.take_answer_blob(response, b"pairs"))
         index, rest = codec.take_answer_integer(response, b"index"), response.get(b"rest")
         begin, before, since = self._unread[0]

@@ -276,19 +276,16 @@ class Splitter:
 
     async def _connect(self, assignment: Assignment) -> RPCClientProtocol:
         """Return a connection to the target's leader. Raises Busy."""
-        why = "the new partition is starting"
         for name, address in assignment.target.items():
             with suppress(*CONNECTION_ERRORS, MadKVError):
                 target = await connect_to(self._node, parse_node(name), address, WAIT_SECONDS_MAX)
                 try:
-                    if b"numbered" in await target.call(codec.INGEST, b""):
-                        return target
-                    why = "the new partition's leader runs an older version of MadKV: upgrade all machines"
-                    raise Busy(why)  # It has started the group at the managers' level, which may still be 6.
+                    await target.call(codec.INGEST, b"")
+                    return target
                 except Exception:  # including cancellation
                     target.abort()
                     raise
-        raise Busy(why)
+        raise Busy("the new partition is starting")
 
     async def _raise_epoch(self, epoch: int) -> int:
         """Have the managers raise the map's epoch, if it is still `epoch`. Return the new one once it is applied here.

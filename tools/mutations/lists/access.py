@@ -3,7 +3,7 @@
 from tools.mutations.mutation import ByTitle
 
 PERMISSIONS, AUTHORISER = "server/permissions.py", "server/authoriser.py"
-READING, WRITING = "server/reading.py", "server/writing.py"
+GETS, REFUSALS = "server/commands/gets.py", "server/write_refusals.py"
 MACHINE, BARRIER = "state/state_machine.py", "server/rights_barrier.py"
 NEVER = "if False:"
 
@@ -24,7 +24,7 @@ MUTATIONS: ByTitle = {
         ),
         (
             "the keys of a Read are not checked",
-            READING,
+            GETS,
             [("if key in denials:", NEVER)],
         ),
         (
@@ -56,7 +56,7 @@ MUTATIONS: ByTitle = {
         ),
         (
             "a turn covers unreadable keys",
-            READING,
+            "server/commands/turns.py",
             [("ranges = self._authoriser.ranges_for_turn(ranges)", "self._authoriser.ranges_for_turn(ranges)")],
         ),
     ],
@@ -131,7 +131,7 @@ MUTATIONS: ByTitle = {
         ("a backup outlasts its right", "server/backups.py", [("            backup.check()\n", "")]),
         (
             "a waiting write outlasts its right",
-            WRITING,
+            "server/writing.py",
             [("if (busy := self._authoriser.recheck(writes)) is None:", "if (busy := None) is None:")],
         ),
         (
@@ -157,10 +157,10 @@ MUTATIONS: ByTitle = {
         ),
     ],
     "a denial that harms or misleads": [
-        ("one denied key fails its whole Read", READING, [("len(keys), authorise=_each_key,", "len(keys),")]),
+        ("one denied key fails its whole Read", GETS, [("len(keys), authorise=each_key,", "len(keys),")]),
         (
             "one denied key fails its whole Write",
-            WRITING,
+            REFUSALS,
             [("[ASK_AGAIN if refusal is None else refusal for", "[refusal or refusals[0] for")],
         ),
         ("get_many across two prefixes is denied", PERMISSIONS, [("(spans_keys and start", "(False and start")]),
@@ -186,8 +186,8 @@ MUTATIONS: ByTitle = {
         ),
         (
             "a deposed leader denies a write",
-            WRITING,
-            [("if (error := self._lost_leadership(read)) is None:", "if (error := None) is None:")],
+            REFUSALS,
+            [("if (error := self._client_map.lost_leadership(read)) is None:", "if (error := None) is None:")],
         ),
         (
             "a revoked holder's lock ends early",

@@ -25,13 +25,11 @@ MIGRATIONS: ByTitle = {
 VERSIONS: ByTitle = {
     "two versions that shut each other out": [
         ("a machine starts beside an old one", "machine/decision.py", [("if answer.is_too_old and ", "if False and ")]),
-        ("a daemon starts beside an old one", "node/daemon.py", [("if identity.layout >= FLOOR:", "if True:")]),
         (
-            "chunks of level 1 are refused",
-            "wire/peer.py",
-            [("_BY_NUMBER[_LEVEL_1_CHUNK_KIND] = _BY_KIND[SnapshotChunk]\n", "")],
+            "a daemon starts beside an old one",
+            "node/daemon.py",
+            [("if identity.layout >= NO_OLDER_PEERS_LEVEL:", "if True:")],
         ),
-        ("chunks below level 5 need a size", "wire/peer.py", [("if level >= _SIZE_LEVEL:", "if True:")]),
         (
             "the level is raised while a member is old",
             "replica/group_level.py",

@@ -17,7 +17,7 @@ MUTATIONS: ByTitle = {
         ),
         (
             "a read is served before its index is applied",
-            "replica.py",
+            "ready.py",
             [
                 (
                     "self._reads.released += released",
@@ -27,7 +27,7 @@ MUTATIONS: ByTitle = {
         ),
         (
             "reads that arrived during a round wait for a tick",
-            "replica.py",
+            "ready.py",
             [("            elif leading.reads.waiting:", "            elif False:")],
         ),
     ],

@@ -16,7 +16,7 @@ MUTATIONS: ByTitle = {
         ),
         (
             "a backup may take the replica's reader slot",
-            "storage/durable.py",
+            "storage/durable_reads.py",
             [("cannot take it.\n        self._read()\n", "cannot take it.\n")],
         ),
         (

@@ -44,7 +44,7 @@ MUTATIONS: ByTitle = {
     "a snapshot's index taken from memory": [
         (
             "snapshot's index taken from memory",
-            "durable.py",
+            "durable_reads.py",
             [
                 (
                     "        meta = self._meta_table.meta(txn)\n",

@@ -19,7 +19,7 @@ IN_PROCESS: ByTitle = {
         ),
         (
             "a backup does not verify the pairs",
-            "storage/durable.py",
+            "storage/durable_reads.py",
             [("records(self._pairs, start)", "records(self._pairs, start or bytes(1))")],
         ),
         ("a backup does not verify the deadlines", BACKUPS, [("host.storage.audit(SESSIONS)", "Audit(SESSIONS)")]),
