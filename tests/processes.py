@@ -22,9 +22,9 @@ from unittest import mock
 import psutil
 
 from madkv.cli import main
-from madkv.host.ports import free_ports
 from madkv.status import query
 from madkv.storage.directory.machine_record import served_address
+from madkv.system.ports import free_ports
 from tests.waiting import wait_until
 from tools.harness import forking
 from tools.harness.ports import free_port_range

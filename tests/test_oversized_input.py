@@ -114,15 +114,21 @@ def test_a_refresh_refuses_a_huge_certificate(stopped: Path, tmp_path: Path) -> 
 
 def test_no_module_reads_a_whole_file_without_a_limit() -> None:
     """The exceptions read only the kernel's files or MadKV's own."""
-    allowed = {"host/os_errors.py", "host/ports.py", "host/processes.py", "storage/files.py", "monitor/service.py"}
-    allowed |= {"host/memory.py", "shell/descendants.py", "storage/memory_map.py"}
+    allowed = {
+        "system/os_errors.py",
+        "system/ports.py",
+        "system/processes.py",
+        "storage/files.py",
+        "monitor/service.py",
+    }
+    allowed |= {"system/memory.py", "shell/descendants.py", "storage/memory_map.py"}
     package = ROOT / "madkv"
     found = {
         str(path.relative_to(package))
         for path in package.rglob("*.py")
         if re.search(r"\.read_text\(|\.read_bytes\(|\bfile\.read\(\)", path.read_text())
     }
-    assert found <= allowed, "use madkv.host.small_files"
+    assert found <= allowed, "use madkv.system.small_files"
 
 
 @pytest.mark.parametrize("content", [b"", b"[" * 100_000, b"{}", b" " * 5 * MIB], ids=len)

@@ -79,14 +79,14 @@ import shutil, subprocess, uuid, madkv.cli, twisted.internet.ssl
 sys.platform = "win32"
 """
 PORTABLE = (
-    "-p madkv.client -p madkv.contrib -p madkv.cli -p madkv.status -m madkv.pytest_plugin -m madkv.host.console "
-    "-m madkv.host.lookups -m madkv.host.os_errors -m madkv.rpc.client -m madkv.rpc.tls -m madkv.tls "
+    "-p madkv.client -p madkv.contrib -p madkv.cli -p madkv.status -m madkv.pytest_plugin -m madkv.system.console "
+    "-m madkv.system.lookups -m madkv.system.os_errors -m madkv.rpc.client -m madkv.rpc.tls -m madkv.tls "
     "-m madkv.shell.get_put -m madkv.shell.keys -m madkv.shell.prompt -m madkv.shell.terminal -m madkv.operate.status "
-    "-m madkv.host.sync -m madkv.operate.backups.backup -m madkv.operate.backups.backup_file "
+    "-m madkv.system.sync -m madkv.operate.backups.backup -m madkv.operate.backups.backup_file "
     "-m madkv.operate.backups.backup_stream"
 ).split()
 """The code that runs on Windows and uses the operating system."""
-ON_MACOS = ["--exclude", "node/epoll.py|storage/files.py", "-p", "madkv"]
+ON_MACOS = ["--exclude", "runtime/epoll.py|storage/files.py", "-p", "madkv"]
 """Everything runs on macOS, but these two files find out at run time which of Linux's calls are available."""
 
 

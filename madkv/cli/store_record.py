@@ -9,8 +9,6 @@ from pathlib import Path
 
 from madkv.client.certificates import DIRECTORY, FILES, VARIABLES, default_tls_files
 from madkv.errors import MadKVError, Rejected
-from madkv.host.os_errors import explain
-from madkv.host.small_files import read_text
 from madkv.model.addresses import (
     WILDCARDS,
     Address,
@@ -26,6 +24,8 @@ from madkv.storage.directory.directory import (
     read_identity,
 )
 from madkv.storage.directory.machine_record import MachineRecord, TLSMode, read_record
+from madkv.system.os_errors import explain
+from madkv.system.small_files import read_text
 from madkv.tls import TLSFiles
 
 CONNECT_SECONDS_MAX = 1.0

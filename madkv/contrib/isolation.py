@@ -17,10 +17,10 @@ from typing import Any
 from madkv.client.base import redirect_default_clients
 from madkv.client.blocking import BlockingClient
 from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
-from madkv.host.ports import free_ports
-from madkv.host.posix import require_posix
 from madkv.model.addresses import ADDRESS_VARIABLE, parse_address
 from madkv.model.backoff import POLL_SECONDS_MIN
+from madkv.system.ports import free_ports
+from madkv.system.posix import require_posix
 
 START_SECONDS_MAX = 30.0
 SERVER = """

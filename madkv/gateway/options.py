@@ -14,13 +14,13 @@ from madkv.client.certificates import default_tls_files
 from madkv.errors import InvalidArgument, shown
 from madkv.gateway.limits import TIMEOUT_SECONDS_MAX, TIMEOUT_SECONDS_MIN
 from madkv.gateway.resp import UNAUTHENTICATED_WORD_BYTES_MAX
-from madkv.host.local_addresses import resolve
-from madkv.host.small_files import refuse_zeroed
 from madkv.limits import KEY_BYTES_MAX
 from madkv.model.addresses import Address, parse_address, show_address
 from madkv.model.settings import about
 from madkv.monitor.option import LOOPBACK, parse_http
-from madkv.node.late_network import why_unavailable
+from madkv.runtime.late_network import why_unavailable
+from madkv.system.local_addresses import resolve
+from madkv.system.small_files import refuse_zeroed
 from madkv.tls import tls_files
 
 

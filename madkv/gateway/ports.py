@@ -15,9 +15,9 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from madkv.errors import InvalidArgument, Rejected
-from madkv.host.os_errors import explain, holder_of_port
-from madkv.host.small_files import versions_of
 from madkv.model.addresses import Address, show_address
+from madkv.system.os_errors import explain, holder_of_port
+from madkv.system.small_files import versions_of
 from madkv.tls import due, expiry
 
 BACKLOG = 1024

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from madkv.errors import Rejected
-from madkv.host.console import clear_progress
 from madkv.model.ranges import RESTORING_PREFIX
 from madkv.operate.backups.backup import byte_progress
 from madkv.operate.backups.backup_file import BackupReader
+from madkv.system.console import clear_progress
 
 SAMPLE_KEYS_MAX = 1 << 15
 """The sample is halved when it grows beyond this. A split is then off by at most 1/16,384 of all keys per group."""

@@ -19,11 +19,11 @@ from twisted.internet.protocol import Factory
 from twisted.internet.threads import deferToThread
 
 from madkv.errors import Rejected
-from madkv.host.processes import stop_processes
 from madkv.machine.pipe import Dropped, Exit, Pipe, Poll, Reload, Report, Scrape, Scraped, Start
 from madkv.monitor.probes import STARTING
 from madkv.node.environment import STOP_SECONDS_MAX
 from madkv.node.process import EXIT_FAILED, Process
+from madkv.system.processes import stop_processes
 
 POLL_SECONDS = 0.5
 UNREADY_POLL_SECONDS = 0.1

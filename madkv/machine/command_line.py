@@ -9,7 +9,6 @@ import attrs
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 
 from madkv.errors import InvalidArgument, MadKVError, Rejected
-from madkv.host.local_addresses import advertised, is_local, resolve
 from madkv.limits import PARTITIONS_MAX, REPLICAS_MAX
 from madkv.machine.data_directory import DEFAULT_ADDRESS
 from madkv.machine.decision import Request, Secret
@@ -18,8 +17,9 @@ from madkv.model.addresses import WILDCARDS, Address, is_loopback, parse_store_a
 from madkv.model.settings import Settings, about
 from madkv.model.zones import check_zone
 from madkv.monitor.option import parse_http
-from madkv.node.late_network import why_unavailable
+from madkv.runtime.late_network import why_unavailable
 from madkv.storage.directory.machine_record import MachineRecord, read_record
+from madkv.system.local_addresses import advertised, is_local, resolve
 
 
 def request_of(options: StartOptions, record: MachineRecord | None) -> Request:

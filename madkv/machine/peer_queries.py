@@ -13,7 +13,6 @@ from twisted.internet.interfaces import IAddress
 from twisted.internet.protocol import Factory
 
 from madkv.errors import Busy, MadKVError, ProtocolError, Rejected, Removed, TLSError
-from madkv.host.os_errors import holder_of_port
 from madkv.levels import FLOOR
 from madkv.limits import UNIDENTIFIED_MAX
 from madkv.machine.answers import Answer, Peer
@@ -24,6 +23,7 @@ from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
 from madkv.status.query import is_too_old, read_status
+from madkv.system.os_errors import holder_of_port
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, TLS_REQUIRED, Box, blob
 

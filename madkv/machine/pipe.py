@@ -21,7 +21,7 @@ from twisted.protocols.basic import Int32StringReceiver
 
 from madkv.limits import MIB
 from madkv.model.addresses import Address
-from madkv.node.options import Setup
+from madkv.node.setup import Setup
 from madkv.tls import TLSFiles
 
 

@@ -6,9 +6,9 @@ from typing import Any
 from twisted.application.service import IService
 
 from madkv.errors import InvalidArgument
-from madkv.host.local_addresses import is_local
 from madkv.model.addresses import Address, parse_address
 from madkv.model.advice import missing_package
+from madkv.system.local_addresses import is_local
 
 LOOPBACK = "127.0.0.1"
 NEEDED = "prometheus_client"

@@ -1,4 +1,4 @@
-"""The runtime that servers and managers share: process lifecycle, options, logging, the reactor and peer transport.
+"""What servers and managers share: a node's lifecycle, its process, and the connections to its peers.
 
 Start with `node` for a node's lifecycle, `serving` for a node that has a store, `process` for signals and exit
 statuses, and `transport` for the connections to peers. `membership` has the leader's side of membership changes.

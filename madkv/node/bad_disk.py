@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 from madkv.limits import REBUILD_SECONDS
-from madkv.node.crash_note import CrashNote
+from madkv.runtime.crash_note import CrashNote
 from madkv.storage.directory.directory import DAMAGED_FILE
 from madkv.storage.directory.rebuild_record import RebuildRecord, read_rebuild
 

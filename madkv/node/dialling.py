@@ -8,7 +8,7 @@ from madkv.model.addresses import Address, show_address
 from madkv.model.node_id import NodeId, parse_node
 from madkv.model.settings import shifted
 from madkv.node.environment import Environment
-from madkv.node.options import Setup
+from madkv.node.setup import Setup
 from madkv.rpc.client import RPCClientProtocol, dial
 from madkv.tls import check_hello
 from madkv.wire import codec

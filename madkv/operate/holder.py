@@ -12,12 +12,12 @@ from madkv.client.coordination.lock_waiters import Contender, LockWaiters, lock_
 from madkv.client.coordination.locks import NUMBER_BYTES
 from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import Denied, InvalidArgument, MadKVError, shown
-from madkv.host.console import fail, say
 from madkv.model.arguments import check_key
 from madkv.model.wording import counted
 from madkv.operate.admin_client import AdminClient
 from madkv.operate.queries import ask_leader, key_text
 from madkv.shell.jsonl import bytes_field
+from madkv.system.console import fail, say
 from madkv.wire import codec
 from madkv.wire.boxes import Box, join_blob
 

@@ -5,8 +5,8 @@ from contextlib import closing, suppress
 from http.client import OK, HTTPConnection, HTTPException
 
 from madkv.errors import InvalidArgument, shown
-from madkv.host.console import fail, say
 from madkv.model.addresses import Address, parse_address, show_address
+from madkv.system.console import fail, say
 
 TIMEOUT_SECONDS = 5.0
 """The timeout for connecting, and for each read. A gateway needs 2.5 s to report a store that does not answer."""

@@ -27,15 +27,15 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from madkv.client.certificates import DIRECTORY_VARIABLE
 from madkv.errors import MadKVError
-from madkv.host.console import fail, say
-from madkv.host.small_files import read_bytes
-from madkv.host.sync import sync
 from madkv.model.addresses import ascii_host, parse_address
 from madkv.model.roles import CLIENT, OPERATOR, SCHEME, name_of
 from madkv.model.topology import Topology, addresses
 from madkv.storage.directory.directory import make_directory, sync_directory, write_durably
 from madkv.storage.directory.mount_points import is_vacant, move_files, names_in
 from madkv.storage.files import keep_checksums
+from madkv.system.console import fail, say
+from madkv.system.small_files import read_bytes
+from madkv.system.sync import sync
 from madkv.tls import CA_DAYS, DAYS, PROGRAM_DAYS, VARIABLES, TLSFiles
 
 DIRECTORY = "tls"

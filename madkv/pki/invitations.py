@@ -24,10 +24,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from madkv.errors import InvalidArgument, Rejected
-from madkv.host.small_files import read_bytes, read_text
 from madkv.pki import unlisted_keys
 from madkv.pki.authority import CA
 from madkv.storage.directory.directory import make_directory, sync_directory, write_durably
+from madkv.system.small_files import read_bytes, read_text
 
 SECONDS_MAX = 3600
 """How long an invitation is valid."""

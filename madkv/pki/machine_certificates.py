@@ -25,9 +25,6 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from madkv.errors import InvalidArgument
-from madkv.host.console import tell
-from madkv.host.local_addresses import LOOPBACK, interface_addresses, resolve
-from madkv.host.small_files import read_bytes, refuse_zeroed
 from madkv.model.addresses import ascii_host
 from madkv.model.rights import MACHINES_FILE
 from madkv.model.roles import OPERATOR, SCHEME, name_of
@@ -47,6 +44,9 @@ from madkv.pki.authority import (
 from madkv.pki.invitations import fingerprint
 from madkv.pki.rotation import hash_of, links_in, read_table, settle
 from madkv.storage.directory.directory import make_directory, write_durably
+from madkv.system.console import tell
+from madkv.system.local_addresses import LOOPBACK, interface_addresses, resolve
+from madkv.system.small_files import read_bytes, refuse_zeroed
 from madkv.tls import TLSFiles
 
 SECRET_CHARACTERS = range(32, 4097)

@@ -20,7 +20,6 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from madkv.errors import Rejected
-from madkv.host.small_files import read_bytes, read_text
 from madkv.model.rights import MACHINES_FILE, OPEN, Table, key_hash
 from madkv.pki import invitations, unlisted_keys
 from madkv.pki.authority import (
@@ -34,6 +33,7 @@ from madkv.pki.authority import (
     private_pem,
 )
 from madkv.storage.directory.directory import write_durably
+from madkv.system.small_files import read_bytes, read_text
 from madkv.tls import DAY_SECONDS
 
 SECRET_NEEDED = "this store derives its CA from a secret: run `madkv new-ca --secret-file FILE` with a new one"

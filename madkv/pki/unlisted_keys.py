@@ -11,8 +11,8 @@ from pathlib import Path
 import attrs
 
 from madkv.errors import Rejected
-from madkv.host.small_files import read_text
 from madkv.storage.directory.directory import write_durably
+from madkv.system.small_files import read_text
 
 
 @attrs.frozen

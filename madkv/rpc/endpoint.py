@@ -14,9 +14,9 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from madkv.host.lookups import Lookup
 from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.model.addresses import Address
+from madkv.system.lookups import Lookup
 
 ATTEMPT_SECONDS = 0.3
 _ADDRESS_TYPES: dict[int, Any] = {socket.AF_INET: IPv4Address, socket.AF_INET6: IPv6Address}

@@ -12,10 +12,10 @@ from typing import Any
 from twisted.internet.interfaces import IDelayedCall
 
 from madkv.errors import InvalidArgument
-from madkv.host.small_files import read_bytes
 from madkv.model.rights import MACHINES_FILE, OPEN, Identity, Table
 from madkv.model.roles import holder
 from madkv.model.status import Status
+from madkv.system.small_files import read_bytes
 from madkv.tls import TLSFiles
 
 GRACE_SECONDS = 15.0

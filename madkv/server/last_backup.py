@@ -13,9 +13,9 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredLock
 
 from madkv.errors import Rejected
-from madkv.host.os_errors import explain
-from madkv.host.small_files import read_text
 from madkv.storage.directory.directory import LAST_BACKUP_FILE
+from madkv.system.os_errors import explain
+from madkv.system.small_files import read_text
 
 
 class LastBackup:

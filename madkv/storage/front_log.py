@@ -17,13 +17,13 @@ from typing import Any
 import lmdb
 from lmdb.verify import VerifyError, verify
 
-from madkv.host.os_errors import reason
 from madkv.limits import KIB, MIB
 from madkv.raft.messages import Entry, EntryKind
 from madkv.storage.directory.directory import FRONT_FILES, sync_directory
 from madkv.storage.environment import LIBRARY, Unavailable
 from madkv.storage.files import free_bytes, length, reserve
 from madkv.storage.records import Damaged, StoreFailed, seal, unseal
+from madkv.system.os_errors import reason
 
 RECORD_BYTES_MAX = 128 * KIB
 """A longer batch goes straight to the data file. Writing it three times would cost more than the second sync."""

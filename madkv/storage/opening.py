@@ -5,7 +5,6 @@ from contextlib import closing, contextmanager, suppress
 
 import lmdb
 
-from madkv.host.os_errors import reason
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import HardState
 from madkv.storage.data_file import DataFile, room
@@ -17,6 +16,7 @@ from madkv.storage.meta_table import MetaTable
 from madkv.storage.reader import Reader
 from madkv.storage.records import Damaged, DiskFull, Meta, StoreFailed, damage_in
 from madkv.storage.tables import Tables
+from madkv.system.os_errors import reason
 
 
 def open_tables(

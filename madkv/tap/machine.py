@@ -13,9 +13,9 @@ from madkv.cli import start_options
 from madkv.machine.command_line import why_wait
 from madkv.machine.options import StartOptions
 from madkv.machine.start import MachineService
-from madkv.node.daemon import Daemon
-from madkv.node.logs import LEVEL, log_file_of, twistd_options
-from madkv.node.options import DaemonOptions
+from madkv.runtime.logs import LEVEL, log_file_of, twistd_options
+from madkv.tap.daemon import Daemon
+from madkv.tap.options import DaemonOptions
 
 
 class Options(DaemonOptions):

@@ -10,8 +10,8 @@ from madkv.manager.manager import Manager
 from madkv.model.addresses import parse_addresses
 from madkv.model.partitions import MANAGERS
 from madkv.model.settings import Settings, check_group_size
-from madkv.node.daemon import daemon
-from madkv.node.options import COMMON_OPTIONS, NodeOptions, usage_errors
+from madkv.tap.daemon import daemon
+from madkv.tap.options import COMMON_OPTIONS, NodeOptions, usage_errors
 
 
 class Options(NodeOptions):

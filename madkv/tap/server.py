@@ -7,14 +7,15 @@ from twisted.application.service import IService
 from twisted.python import usage
 
 from madkv.client.certificates import STORE_DIRECTORY
-from madkv.host.local_addresses import LOOPBACK
 from madkv.limits import PARTITIONS_MAX
 from madkv.machine.options import StartOptions
 from madkv.model.addresses import DEFAULT_ADDRESS, Address, parse_address, parse_store_addresses, show_address
-from madkv.node.daemon import daemon
-from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
+from madkv.node.setup import Setup
 from madkv.server.clustered import ClusteredServer
 from madkv.server.in_memory import ServerInMemory
+from madkv.system.local_addresses import LOOPBACK
+from madkv.tap.daemon import daemon
+from madkv.tap.options import COMMON_OPTIONS, NodeOptions, usage_errors
 
 
 class Options(NodeOptions):

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from madkv.host import lookups
-from madkv.host.lookups import KEPT_SECONDS, QUERIES_PER_ADDRESS_MAX, SLOW_SECONDS, Lookup
+from madkv.system import lookups
+from madkv.system.lookups import KEPT_SECONDS, QUERIES_PER_ADDRESS_MAX, SLOW_SECONDS, Lookup
 from tests.processes import COMMAND_SECONDS_MAX, ROOT
 from tools.harness.cluster import Cluster
 
@@ -70,7 +70,7 @@ print(AdminClient(ADDRESSES).first_key(0))
 """,
     "forked child": """
 import os
-from madkv.host.lookups import Lookup
+from madkv.system.lookups import Lookup
 socket.getaddrinfo = lambda *_, **__: sleep(3600)
 Lookup(b"quick.test", port)
 socket.getaddrinfo = resolve

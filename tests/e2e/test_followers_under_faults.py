@@ -15,7 +15,7 @@ from contextlib import ExitStack
 import pytest
 
 from madkv import BlockingClient
-from madkv.host.ports import free_ports
+from madkv.system.ports import free_ports
 from tests import SEED
 from tests.processes import Process
 from tests.released.machines import Machines, run, wait_until

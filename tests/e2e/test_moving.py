@@ -9,11 +9,11 @@ import attrs
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.host.ports import free_ports
 from madkv.model.node_id import NodeId
 from madkv.model.topology import Topology
 from madkv.operate.admin import move, transfer_to
 from madkv.operate.admin_client import AdminClient
+from madkv.system.ports import free_ports
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.slow

@@ -16,12 +16,12 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.io.cipher import why_failed
 from madkv.errors import MadKVError, Rejected, TLSError
 from madkv.limits import TLS_UNVERIFIED_MAX
-from madkv.local.cluster import twistd
 from madkv.model.addresses import Address, parse_address
 from madkv.model.rights import Row
 from madkv.operate.admin_client import AdminClient
 from madkv.operate.security import rights
 from madkv.tls import TLSFiles
+from madkv.trial_cluster.cluster import twistd
 from madkv.wire import codec
 from madkv.wire.boxes import field
 from tests.certified import Certificates, line_client, options

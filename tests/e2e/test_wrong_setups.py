@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.host.ports import free_ports
 from madkv.model.addresses import parse_address
 from madkv.status.survey import survey_cluster
+from madkv.system.ports import free_ports
 from tests.e2e.clusters import REFUSED_SECONDS_MAX, client_refusal, command, out_of_the_way, refusal
 from tests.processes import ROOT, TWISTD, Process, ServerProcess, madkv
 from tools.harness import forking

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.host.ports import free_ports
+from madkv.system.ports import free_ports
 from tests.examples.running import every_version_of, example
 from tests.processes import StoreProcess
 from tests.waiting import wait_until

@@ -9,13 +9,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from madkv.errors import Rejected
-from madkv.host import local_addresses
 from madkv.model.roles import NODES, name_of
 from madkv.pki.authority import FOREVER, authority_certificate, write
 from madkv.pki.machine_certificates import MachineCertificates, derive_authority, hosts_of, make_authority
 from madkv.rpc.alternative_names import alternative_names
 from madkv.rpc.tls import Credentials
 from madkv.rpc.tls_context import ExpectedPeer
+from madkv.system import local_addresses
 from madkv.tls import check_joining
 
 

@@ -8,8 +8,8 @@ import pytest
 from madkv.cli import main
 from madkv.errors import ClusterUnreachable
 from madkv.machine.answers import Answer, Peer
+from madkv.machine.certificates.enrol import wait_for
 from madkv.machine.decision import Local, Request, decide
-from madkv.machine.enrol import wait_for
 from madkv.storage.directory.directory import ADDRESSES_FILE
 
 

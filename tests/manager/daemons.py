@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from madkv.errors import MadKVError
-from madkv.host.ports import free_ports
-from madkv.local.cluster import twistd
 from madkv.model.addresses import show_address
 from madkv.model.settings import Settings
 from madkv.status.query import ask
+from madkv.system.ports import free_ports
+from madkv.trial_cluster.cluster import twistd
 from madkv.wire import codec
 from madkv.wire.boxes import Box, join_blob
 from tests.processes import Process, madkv

@@ -28,7 +28,7 @@ from madkv.manager.registrar import new_cluster_advice
 from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.model.ranges import Ownership
 from madkv.model.settings import Settings
-from madkv.node.options import Setup
+from madkv.node.setup import Setup
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.proposals import Callback
 from madkv.state.operations import FillManager, Operation

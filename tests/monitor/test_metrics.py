@@ -6,10 +6,10 @@ import sys
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.host import log_queue
 from madkv.limits import HTTP_CONNECTIONS_MAX, METRICS_SECONDS
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
+from madkv.system import log_queue
 from madkv.throttles import throttled
 from tools.common.checkout import ROOT
 from tools.fixtures.servers import server_factory

@@ -20,7 +20,7 @@ from madkv.model.settings import Settings
 from madkv.node.dependencies import Dependencies
 from madkv.node.healer import Healer
 from madkv.node.node import Node
-from madkv.node.options import Setup
+from madkv.node.setup import Setup
 from madkv.node.snapshot_queue import SnapshotQueue
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import InlineDisk

@@ -148,8 +148,8 @@ def test_the_reason_for_a_fatal_exit_gets_out_behind_a_full_queue(pipe: FullPipe
     script = f"""
 from pathlib import Path
 from madkv.errors import MadKVError
-from madkv.host import log_queue
-from madkv.node.logs import begin_log
+from madkv.system import log_queue
+from madkv.runtime.logs import begin_log
 from madkv.node.process import Process
 
 log_queue.LINES_MAX, log_queue.DRAIN_SECONDS_MAX = 10, {SECONDS_MAX}

@@ -3,7 +3,7 @@
 import pytest
 from twisted.internet.task import Clock
 
-from madkv.node.certificate_watch import CertificateWatch
+from madkv.runtime.certificate_watch import CertificateWatch
 from madkv.tls import TLSFiles
 
 NAMES = "ca", "certificate", "key"

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
-from madkv.node import cpu_watch
+from madkv.runtime import cpu_watch
 
 STARVED, CALM = [0.05] * 400, [0.001] * 400
 

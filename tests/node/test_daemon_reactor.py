@@ -25,7 +25,7 @@ if sys.platform == "linux":  # trial cannot skip a module while it imports it.
     from twisted.internet.epollreactor import EPollReactor
 
     from madkv.node import epoll as daemon_reactor
-    from madkv.node.epoll import DaemonReactor
+    from madkv.runtime.epoll import DaemonReactor
 else:
     skip = "epoll requires Linux"
     pytestmark = pytest.mark.skip(skip)
@@ -237,12 +237,12 @@ def test_a_daemon_without_tls_loads_no_openssl() -> None:
     """Twisted would import OpenSSL if it is installed, which costs a fifth of a daemon's start-up time."""
     script = (
         "import sys, madkv.tap.server, madkv.tap.manager; print(*sys.modules);"
-        "from madkv.node.reactor import installed_reactor; installed_reactor();"
+        "from madkv.runtime.reactor import installed_reactor; installed_reactor();"
         "import madkv.rpc.tls; from twisted.internet import ssl; print(ssl.SSL.__name__)"
     )
     done = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
     loaded, available = done.stdout.splitlines()
-    assert "madkv.node.reactor" in loaded.split()
+    assert "madkv.runtime.reactor" in loaded.split()
     assert not {"OpenSSL", "cryptography", "service_identity"} & set(loaded.split())
     assert available == "OpenSSL.SSL"
 

@@ -9,9 +9,9 @@ import pytest
 
 from madkv.cli import _parser
 from madkv.gateway import options as gateway
-from madkv.host import local_addresses
 from madkv.machine import command_line
 from madkv.storage.directory.machine_record import MachineRecord, RecordFile, TLSMode
+from madkv.system import local_addresses
 from tests.needs import need, need_linux
 from tests.processes import COMMAND_SECONDS_MAX, TWISTD, Process, madkv_command
 from tests.waiting import wait_until

@@ -15,14 +15,14 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.python import usage
 
-from madkv.host.ports import free_ports
 from madkv.manager.manager import Manager
 from madkv.model.addresses import show_address
 from madkv.model.partitions import MANAGERS
 from madkv.model.settings import Settings
 from madkv.node import node
-from madkv.node.options import Setup
+from madkv.node.setup import Setup
 from madkv.status.query import ask_status
+from madkv.system.ports import free_ports
 from madkv.tap.manager import Options as ManagerOptions
 from madkv.tap.server import Options
 from tests.processes import TWISTD, Process

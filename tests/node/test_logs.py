@@ -19,7 +19,7 @@ import pytest
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
-from madkv.node.logs import LogFile, json_observer, line_of
+from madkv.runtime.logs import LogFile, json_observer, line_of
 from madkv.tap.manager import Options as ManagerOptions
 from madkv.tap.server import Options as ServerOptions
 from madkv.tap.server import makeService

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from madkv.levels import FLOOR, NO_OLDER_PEERS_LEVEL
-from madkv.node.daemon import _VersionCheck
 from madkv.status import query
 from madkv.storage.directory.directory import IDENTITY_FILE, Identity
+from madkv.tap.daemon import _VersionCheck
 
 OLD = {"cluster": "ours", "version": "0.11.0"}
 

@@ -11,7 +11,6 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet import reactor
 from twisted.internet.task import deferLater
 
-from madkv.host.ports import free_ports
 from madkv.limits import (
     CLOSE_SECONDS_MAX,
     KEY_BYTES_MAX,
@@ -29,6 +28,7 @@ from madkv.replica.snapshot_transfer import WINDOW_CHUNKS
 from madkv.rpc.protocol import Priority
 from madkv.rpc.tcp_info import _SO_MAX_PACING_RATE
 from madkv.rpc.tls import Credentials
+from madkv.system.ports import free_ports
 from tests.certified import Certificates
 from tests.waiting import wait_in_reactor
 from tools.fixtures.links import RecordedEvents, peer_links

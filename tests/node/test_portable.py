@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.host.ports import free_ports
 from madkv.node.process import raise_file_limit
+from madkv.system.ports import free_ports
 from tests.node.portable import OPEN_FILES_MAX
 from tests.processes import Process
 

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from madkv.errors import MadKVError
-from madkv.host import console
 from madkv.model.ranges import KeyRange
 from madkv.operate.backups import backup_file
 from madkv.operate.backups.backup import check_backup
@@ -28,6 +27,7 @@ from madkv.operate.backups.backup_file import (
     gap_in,
     verify,
 )
+from madkv.system import console
 from tests.needs import need_linux
 from tests.operate.sample_backup import HIGH, LOW, PAIRS, write
 

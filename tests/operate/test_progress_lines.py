@@ -50,7 +50,7 @@ def test_a_split_shows_its_verification_and_outlasts_a_failed_poll(
             raise ClusterUnreachable("no answer")
         return polls.pop()
 
-    monkeypatch.setattr("madkv.host.console.PROGRESS_SECONDS", 0)
+    monkeypatch.setattr("madkv.system.console.PROGRESS_SECONDS", 0)
     monkeypatch.setattr(spread, "POLL_SECONDS", 0)
     monkeypatch.setattr(spread, "request", lambda admin: answers.pop(0))
     admin: Any = SimpleNamespace(survey=survey)

@@ -14,10 +14,10 @@ from madkv.errors import TLSError
 from madkv.model.addresses import Address, parse_address
 from madkv.model.roles import name_of
 from madkv.node.node import ALL_ROLES
-from madkv.node.reactor import installed_reactor
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
 from madkv.rpc.tls import Credentials
+from madkv.runtime.reactor import installed_reactor
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box
 from tests.certified import LOOPBACK, Certificates

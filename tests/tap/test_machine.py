@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from madkv import BlockingClient
-from madkv.host.ports import free_ports
+from madkv.system.ports import free_ports
 from tests.processes import COMMAND_SECONDS_MAX, TWISTD, StoreProcess, free_port_range, madkv
 from tests.waiting import wait_until
 

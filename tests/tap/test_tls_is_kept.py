@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from madkv.host.ports import free_ports
 from madkv.pki import authority
+from madkv.system.ports import free_ports
 from tests.processes import TWISTD, Process, madkv
 
 pytestmark = pytest.mark.slow

@@ -146,7 +146,7 @@ def test_a_second_sigterm_does_not_abort_clean_up() -> None:
     script = """
 import sys
 from tools.common.entry_point import run_tool
-from madkv.local.interrupts import interrupt_on_terminate
+from madkv.trial_cluster.interrupts import interrupt_on_terminate
 
 def main():
     interrupt_on_terminate()
@@ -168,7 +168,7 @@ def test_an_interrupt_is_deferred_in_a_critical_section() -> None:
     script = """
 import sys
 from tools.common.entry_point import run_tool
-from madkv.local.interrupts import hold_interrupts, interrupt_on_terminate
+from madkv.trial_cluster.interrupts import hold_interrupts, interrupt_on_terminate
 
 def main():
     interrupt_on_terminate()

@@ -20,8 +20,8 @@ from madkv.wire.two_phase import (
 from madkv.wire.writes import COMMIT, PREPARE, PUT
 from tests.state.driven_fsm import DrivenFSM
 from tools.fixtures.writes import entry
-from tools.model.model import MUTATIONS, World
-from tools.model.search import KNOWN, SCENES, explore, initial_state, random_schedules, random_walk
+from tools.two_phase_model.model import MUTATIONS, World
+from tools.two_phase_model.search import KNOWN, SCENES, explore, initial_state, random_schedules, random_walk
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from madkv import BlockingClient
-from madkv.host.ports import free_ports
+from madkv.system.ports import free_ports
 from tests.processes import ROOT, free_address
 from tests.shell.terminal import SECONDS_MAX, Terminal
 from tests.waiting import wait_until

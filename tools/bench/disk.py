@@ -9,7 +9,7 @@ from pathlib import Path
 
 import lmdb
 
-from madkv.host.sync import sync
+from madkv.system.sync import sync
 from tools.harness.hardware import filesystem_of
 
 IN_MEMORY = ("tmpfs", "ramfs")

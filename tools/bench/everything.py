@@ -19,8 +19,8 @@ from pathlib import Path
 import attrs
 
 from madkv.errors import MadKVError
-from madkv.local.interrupts import interrupt_on_terminate
 from madkv.pki import authority as making
+from madkv.trial_cluster.interrupts import interrupt_on_terminate
 from tools.bench.noise import spread_of
 from tools.bench.projects import PROJECTS, Configuration, Project, Result, read_result
 from tools.common.checkout import revision

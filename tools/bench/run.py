@@ -17,9 +17,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from madkv.local.interrupts import interrupt_on_terminate
 from madkv.model.partitions import PartitionMap
 from madkv.status.query import ask_map
+from madkv.trial_cluster.interrupts import interrupt_on_terminate
 from tools.bench.histogram import Latencies
 from tools.bench.official import OfficialWorkload
 from tools.bench.results import Phase, format_results

@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from madkv.local.interrupts import interrupt_on_terminate
+from madkv.trial_cluster.interrupts import interrupt_on_terminate
 from tools.common.checkout import checkout
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from madkv.errors import MadKVError
-from madkv.local.interrupts import interrupt_on_terminate
+from madkv.trial_cluster.interrupts import interrupt_on_terminate
 from tools.common.entry_point import EXIT_INTERRUPTED
 from tools.common.transcript import Transcript, print_result
 

@@ -10,9 +10,9 @@ from itertools import product
 
 import attrs
 
-from madkv.local.cluster import listed
 from madkv.model.node_id import NodeId
 from madkv.model.partitions import PartitionMap
+from madkv.trial_cluster.cluster import listed
 from tools.course.calls import ALPHANUMERIC
 from tools.course.cases import delete, get, put, scan, swap
 from tools.course.scene import Scene

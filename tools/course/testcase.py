@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from madkv.local.cluster import listed
+from madkv.trial_cluster.cluster import listed
 from tools.common.checkout import origin
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, whole

@@ -16,9 +16,9 @@ from typing import Literal
 from madkv.client.blocking import BlockingClient
 from madkv.errors import OutOfSpace
 from madkv.limits import MIB
-from madkv.local.cluster import ClusterError
 from madkv.model.node_id import NodeId
 from madkv.replica.space import FREED_BYTES_MAX
+from madkv.trial_cluster.cluster import ClusterError
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, whole
 from tools.common.transcript import Transcript

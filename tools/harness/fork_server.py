@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 MODULES = (
-    "madkv.node.reactor",  # first, because it decides how Twisted is imported
-    *("twisted.scripts.twistd", "madkv.cli", "madkv.node.epoll", "madkv.tap.server", "madkv.tap.manager"),
+    "madkv.runtime.reactor",  # first, because it decides how Twisted is imported
+    *("twisted.scripts.twistd", "madkv.cli", "madkv.runtime.epoll", "madkv.tap.server", "madkv.tap.manager"),
     *("madkv.machine.start", "madkv.machine.startup", "madkv.machine.machine", "madkv.gateway.service"),
     *("madkv.client.line", "madkv.monitor.metrics", "madkv.pki.authority", "madkv.rpc.tls"),
 )

@@ -5,8 +5,8 @@ import signal
 import subprocess
 from contextlib import suppress
 
-from madkv.host.processes import FoundProcess
-from madkv.local import cluster
+from madkv.system.processes import FoundProcess
+from madkv.trial_cluster import cluster
 from tools.harness import forking
 
 

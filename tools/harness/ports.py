@@ -1,6 +1,6 @@
 """Finds consecutive ports, for a machine whose partitions each have one."""
 
-from madkv.host.ports import PORT_MIN, candidates, claim
+from madkv.system.ports import PORT_MIN, candidates, claim
 
 
 def free_port_range(count: int) -> int:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import IO, Self
 
 from madkv.errors import MadKVError
-from madkv.host.ports import free_ports
+from madkv.system.ports import free_ports
 
 START_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 10.0

@@ -11,9 +11,9 @@ from typing import Any
 from twisted.internet import reactor as installed
 from twisted.internet.error import CannotListenError
 
-from madkv.host.terminal import Terminal
-from madkv.local.options import whole
 from madkv.node.process import sigint_status
+from madkv.system.terminal import Terminal
+from madkv.trial_cluster.options import whole
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser
 from tools.lab.server import LabSite

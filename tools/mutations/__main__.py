@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from madkv.local.interrupts import interrupt_on_terminate
+from madkv.trial_cluster.interrupts import interrupt_on_terminate
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser
 from tools.common.transcript import Progress, duration

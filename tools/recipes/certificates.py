@@ -5,9 +5,9 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from madkv.local.options import add_certificates
 from madkv.pki.authority import CA, DIRECTORY, VARIABLE, CertificatesError, environment, run
 from madkv.tls import VARIABLES
+from madkv.trial_cluster.options import add_certificates
 from tools.common.checkout import ROOT
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser

@@ -4,11 +4,11 @@ import os
 from collections.abc import Sequence
 
 from madkv.errors import MadKVError
-from madkv.host.console import fail
-from madkv.local.commands import report, run
-from madkv.local.options import add_cluster
 from madkv.status.survey import survey_cluster
+from madkv.system.console import fail
 from madkv.tls import tls_files
+from madkv.trial_cluster.commands import report, run
+from madkv.trial_cluster.options import add_cluster
 from tools.common.checkout import ROOT
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared

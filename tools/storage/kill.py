@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
-from madkv.local.interrupts import interrupt_on_terminate
+from madkv.trial_cluster.interrupts import interrupt_on_terminate
 from tools.common.checkout import ROOT
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole

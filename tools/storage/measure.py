@@ -16,7 +16,7 @@ from typing import IO
 
 import psutil
 
-from madkv.local.interrupts import interrupt_on_terminate
+from madkv.trial_cluster.interrupts import interrupt_on_terminate
 from tools.common.checkout import ROOT
 from tools.common.entry_point import complain, need_linux, run_tool
 from tools.common.options import Parser, add_shared, whole

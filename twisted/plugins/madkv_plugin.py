@@ -6,7 +6,7 @@ No `__init__.py` may stand beside this file.
 from twisted.application.service import ServiceMaker
 
 from madkv.errors import Rejected
-from madkv.host.posix import require_posix
+from madkv.system.posix import require_posix
 
 
 class _Daemon(ServiceMaker):

@@ -9,9 +9,9 @@ from madkv.client.io.cipher import Cipher, names_of
 from madkv.client.io.event_loop import READ_BYTES
 from madkv.client.io.tls import fresh_context
 from madkv.errors import ProtocolError, TLSError
-from madkv.host.lookups import Lookup
 from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
 from madkv.model.addresses import Address, show_address
+from madkv.system.lookups import Lookup
 from madkv.tls import NO_TLS, TLSFiles, replacement_test
 from madkv.wire.pending_calls import Caller
 

@@ -21,8 +21,8 @@ from madkv.gateway.numbers import integer
 from madkv.gateway.resp import Error, Reply, Verbatim, as_text
 from madkv.gateway.values import encode_value
 from madkv.gateway.view import Session, View
-from madkv.host.small_files import read_bytes
 from madkv.limits import MIB
+from madkv.system.small_files import read_bytes
 
 Fields = dict[str, object]
 

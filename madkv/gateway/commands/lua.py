@@ -35,8 +35,8 @@ from madkv.gateway.resp import (
 )
 from madkv.gateway.unsupported import COMMAND_NAMES, LUA_NAMES, NOT_IN_SCRIPTS, UnsupportedInScript
 from madkv.gateway.view import Script, View
-from madkv.host.small_files import read_bytes
 from madkv.limits import KIB, MIB
+from madkv.system.small_files import read_bytes
 
 DEPTH_MAX = 100
 """How deep the tables of a result may be nested. A table can contain itself."""

@@ -25,9 +25,9 @@ from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.logger import Logger
 
 from madkv.errors import InvalidArgument
-from madkv.host.small_files import read_text
 from madkv.model.addresses import Address, parse_address, show_address
 from madkv.storage.directory.directory import ADDRESSES_FILE, write_durably
+from madkv.system.small_files import read_text
 
 
 class AddressCache(dict[str, Address]):

@@ -21,8 +21,8 @@ from pathlib import Path
 import attrs
 
 from madkv.errors import Rejected
-from madkv.host.small_files import read_text
 from madkv.storage.directory.directory import COPY_FILE, Identity, write_durably
+from madkv.system.small_files import read_text
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 

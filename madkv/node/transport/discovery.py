@@ -20,7 +20,7 @@ from madkv.model.addresses import PORT_MAX, Address, show_address
 from madkv.model.node_id import parse_node
 from madkv.model.settings import shifted
 from madkv.model.status import Status
-from madkv.node.options import Setup
+from madkv.node.setup import Setup
 from madkv.node.transport.clones import CloneGuard
 from madkv.node.transport.peers import PeerLinks
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial

@@ -15,9 +15,9 @@ from contextlib import contextmanager, suppress
 from typing import IO, BinaryIO, cast
 
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.host.console import show_progress
-from madkv.host.sync import sync
 from madkv.model.wording import size
+from madkv.system.console import show_progress
+from madkv.system.sync import sync
 
 STDIN, STDOUT = 0, 1
 CHUNK_BYTES = 1 << 20

@@ -9,8 +9,8 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from madkv.host.sync import sync
 from madkv.storage.directory.directory import LOST_AND_FOUND, sync_directory
+from madkv.system.sync import sync
 
 
 def names_in(directory: Path) -> list[str]:

@@ -15,11 +15,11 @@ from typing import Any
 import lmdb
 
 from madkv.errors import MadKVError
-from madkv.host.sync import sync
 from madkv.limits import KIB, MIB
 from madkv.storage.directory.directory import COMPACTING_FILE, DATA_FILE, sync_directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.records import DiskFull
+from madkv.system.sync import sync
 
 LOG_BYTES_KEPT = 256 * KIB
 """How much of the flushed log remains, for peers that lag slightly when this replica becomes their leader."""

@@ -12,8 +12,8 @@ from contextlib import ExitStack
 from itertools import groupby
 
 from madkv.errors import MadKVError
-from madkv.local.interrupts import interrupt_on_terminate
 from madkv.node.process import raise_file_limit
+from madkv.trial_cluster.interrupts import interrupt_on_terminate
 from tools.bench.disk import add_data
 from tools.bench.features.interfaces import INTERFACES
 from tools.bench.features.report import Cell, summary_of, table_of

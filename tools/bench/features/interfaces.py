@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred, DeferredQueue
 from twisted.internet.task import deferLater
 
 from madkv import AsyncClient, BlockingClient, TwistedClient
-from madkv.local.cluster import LOOPBACK
+from madkv.trial_cluster.cluster import LOOPBACK
 from tools.bench.features.adapters import Awaitables, Commands, django_client, finish, redis_client
 from tools.bench.features.stores import Store
 from tools.bench.peers.etcd_asyncio import AsyncEtcd

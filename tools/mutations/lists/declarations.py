@@ -9,12 +9,12 @@ MUTATIONS: ByTitle = {
         ("one secret for two programs", "pki/declarations.py", [('        holders[text] = f"program {name}"\n', "")]),
         (
             "a machine that need not prove itself",
-            "machine/enrol_program.py",
+            "machine/certificates/enrol_program.py",
             [("if not secret.is_proved(proof, MACHINE, (mine, theirs, authority.public_key())):", "if False:")],
         ),
         (
             "a program that need not prove itself",
-            "machine/enrol_service.py",
+            "machine/certificates/enrol_service.py",
             [(" if each.secret.is_proved(proof, PROGRAM, keys)]", "][:1]")],
         ),
     ],

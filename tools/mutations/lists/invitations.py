@@ -43,7 +43,7 @@ MUTATIONS: ByTitle = {
         ),
     ],
     "the secret sent before the fingerprint is checked": [
-        ("the fingerprint checked after the answer", "machine/enrol.py", [(SHOWN, SHOWN + SENT)])
+        ("the fingerprint checked after the answer", "machine/certificates/enrol.py", [(SHOWN, SHOWN + SENT)])
     ],
     "a certificate that no CA has issued": [
         (

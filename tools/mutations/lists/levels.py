@@ -27,7 +27,7 @@ VERSIONS: ByTitle = {
         ("a machine starts beside an old one", "machine/decision.py", [("if answer.is_too_old and ", "if False and ")]),
         (
             "a daemon starts beside an old one",
-            "node/daemon.py",
+            "tap/daemon.py",
             [("if identity.layout >= NO_OLDER_PEERS_LEVEL:", "if True:")],
         ),
         (
