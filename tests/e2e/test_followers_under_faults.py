@@ -18,7 +18,7 @@ from madkv import BlockingClient
 from madkv.system.ports import free_ports
 from tests import SEED
 from tests.processes import Process
-from tests.released.machines import Machines, run, wait_until
+from tests.released.machines import MixedMachines, run, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +73,7 @@ def test_the_copy_is_exact_and_nothing_is_handled_twice(tmp_path):
 
     rng, is_over, faults = random.Random(SEED), threading.Event(), Counter()
     addresses = [f"127.0.0.1:{port}" for port in free_ports(4)]
-    with Machines(tmp_path, addresses[:3], tls=True) as machines, ExitStack() as stack:
+    with MixedMachines(tmp_path, addresses[:3], tls=True) as machines, ExitStack() as stack:
         machines.create(None)
         secret = machines.invite(None, "copier", "--read", "jobs/", "--write", "copy", "--write", "log/")
         run(None, "certificates", "--join", addresses[0], *secret, "--dir", tmp_path / "program")

@@ -23,7 +23,7 @@ from tools.faults import disk
 from tools.faults.case import main
 from tools.faults.disk import SmallDisk
 from tools.faults.frozen import FrozenReads
-from tools.faults.machine import Machine
+from tools.faults.machine import MachineCase
 
 SECONDS_MAX = 1200
 """Ten times the duration on two idle cores."""
@@ -189,7 +189,7 @@ def test_a_host_without_any_prerequisite_does_not_pass(
 ) -> None:
     monkeypatch.setattr(disk, "why_impossible", lambda: "no disks")
     monkeypatch.setattr(preload, "compiler", lambda: None)
-    assert main(Machine, ["cases=sync,full,readonly"]) == 1
+    assert main(MachineCase, ["cases=sync,full,readonly"]) == 1
     assert capsys.readouterr().out.splitlines() == [
         "Failed: no case can run on this host: no disks; no disks; "
         "no C compiler (cc, gcc or clang) found: faults.c cannot be built",

@@ -35,7 +35,7 @@ def managers(count: int) -> Configuration:
     return Configuration(frozenset(Member(replica, disk(f"m{replica}")) for replica in range(count)))
 
 
-class Machine:
+class DrivenFSM:
     """A ClusterFSM that checks after every operation that its rows restore the same state."""
 
     def __init__(self, rf: int = 3, partitions: int = 2, manager_count: int = 3) -> None:
@@ -84,7 +84,7 @@ class GrowingTestCase(SynchronousTestCase):
 
     def begin(self, **shape: Any) -> None:
         """Bootstrap a cluster for the machines `kv1`, `kv2` and so on to join."""
-        self.group = Machine(**shape)
+        self.group = DrivenFSM(**shape)
         self.group.apply(RaiseLevel(4))
         for partition in range(self.group.settings.partitions):
             self.group.register_all(partition)

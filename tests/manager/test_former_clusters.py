@@ -16,13 +16,13 @@ from madkv.state.operations import BootstrapCluster, ForceNewCluster, Join, Rais
 from madkv.status.health import ailments
 from madkv.storage.batch import Batch
 from madkv.storage.directory.directory import ADDRESSES_FILE
-from tests.node.simulated_machines import Machine, Store
+from tests.node.simulated_machines import SimulatedMachine, Store
 from tools.sim.fake_storage import FakeStorage
 
 ME = Member(0, b"the new disk id.")
 
 
-def force_new_cluster(machine: Machine, me: Member = ME) -> None:
+def force_new_cluster(machine: SimulatedMachine, me: Member = ME) -> None:
     """Apply the equivalent of `force_new_cluster` to a stopped machine's fake stores."""
     alone = Configuration(frozenset((me,)))
     for partition, directory in machine.directories.items():
@@ -41,7 +41,7 @@ def force_new_cluster(machine: Machine, me: Member = ME) -> None:
     machine.previous = None
 
 
-def problems(machine: Machine) -> str:
+def problems(machine: SimulatedMachine) -> str:
     return "\n".join(ailments({NodeId(None, 0): machine.nodes[1].service.status()}, None))
 
 
@@ -62,7 +62,7 @@ def test_a_former_majority_exits_when_it_reaches_the_new_store(tmp_path: Path) -
 def test_a_former_member_exits_although_its_link_to_the_survivor_is_idle(tmp_path: Path) -> None:
     """Only leaders send to a standby, so a follower does not notice that its connection to the standby is half-open."""
     store = Store(tmp_path, 3)
-    standby = Machine(store, 3, "10.0.0.4")
+    standby = SimulatedMachine(store, 3, "10.0.0.4")
     store.join(standby, store.machines[0])
     store.until(lambda: all(host.links.connected.get(3) for each in store.machines for host in each.hosts))
     store.run(1)

@@ -19,12 +19,12 @@ from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import BootstrapCluster, FillManager, Move, Register, RetireDisk
 from madkv.state.session_rows import TIME_KEY
-from tests.manager.driven_fsm import Machine, addresses, disk, managers
+from tests.manager.driven_fsm import DrivenFSM, addresses, disk, managers
 
 
 class MovesTest(SynchronousTestCase):
     def test_each_move_increments_the_epoch(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         group.register_all(0)
         new, first = ("10.0.0.5", 4777), group.settings.addresses[0, 1]
         for epoch, address in enumerate((new, first, new), 2):
@@ -36,7 +36,7 @@ class MovesTest(SynchronousTestCase):
         self.assertEqual((found.epoch, group.fsm.ownership_of(0).epoch), (5, 5))
 
     def test_a_rejected_move_changes_nothing(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         group.register_all(0)
         taken = group.settings.addresses[0, 0]
         for place, address in (
@@ -60,7 +60,7 @@ class FoundingTest(SynchronousTestCase):
         self.assertEqual(fsm.epoch, 0)
 
     def test_found_takes_effect_once(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         other = BootstrapCluster(group.settings, managers(1), initial_ranges(2))
         self.assertIsNone(group.apply(other))  # proposing the same settings again is idempotent
         self.assertEqual(group.fsm.founded, group.found)
@@ -71,7 +71,7 @@ class FoundingTest(SynchronousTestCase):
         self.assertEqual(group.fsm.founded, group.found)
 
     def test_found_registers_the_managers(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         self.assertEqual(group.fsm.wanted(MANAGERS), managers(3))
         self.assertEqual(group.fsm.first_configurations, {MANAGERS: managers(3)})
         self.assertEqual(group.fsm.cluster, cluster_id(managers(3)))
@@ -83,7 +83,7 @@ class FoundingTest(SynchronousTestCase):
 
 class RegistrationTest(SynchronousTestCase):
     def test_the_first_configuration_is_fixed_once_all_have_registered(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         for replica in (2, 0):
             self.assertIsNone(group.register(0, replica))
             self.assertNotIn(0, group.fsm.first_configurations)
@@ -94,14 +94,14 @@ class RegistrationTest(SynchronousTestCase):
         self.assertNotIn(1, group.fsm.first_configurations)
 
     def test_registration_is_idempotent(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         group.register_all(0)
         rows = dict(group.rows)
         self.assertIsNone(group.register(0, 1))
         self.assertEqual(group.rows, rows)
 
     def test_an_unknown_partition_or_replica_is_rejected(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         self.assertEqual(
             group.refused(group.register(2, 0)),
             "there is no partition 2: the managers have 6 --servers with --server-rf 3, so partitions are "
@@ -111,12 +111,12 @@ class RegistrationTest(SynchronousTestCase):
 
     def test_a_different_group_size_is_rejected(self) -> None:
         line = "s0.1 has --peers for 5 replicas; the managers' --server-rf is 3"
-        group = Machine()
+        group = DrivenFSM()
         self.assertEqual(group.refused(group.register(0, 1, ports=(1, 2, 3, 4, 5))), line)
         self.assertNotIn((0, 1), group.fsm.slots)
 
     def test_conflicting_ports_are_rejected(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         self.assertIsNone(group.register(0, 0))
         self.assertEqual(
             group.refused(group.register(0, 1, ports=(3700, 3811, 3702))),
@@ -127,14 +127,14 @@ class RegistrationTest(SynchronousTestCase):
 
     def test_wrong_ports_can_be_corrected(self) -> None:
         """The first server to register had them wrong, and is not bound by its own earlier registration."""
-        group = Machine()
+        group = DrivenFSM()
         self.assertIsNone(group.register(0, 0, ports=(1, 2, 3)))
         self.assertIsInstance(group.register(0, 1), Rejected)
         self.assertIsNone(group.register(0, 0))
         self.assertIsNone(group.register(0, 1))
 
     def test_another_disk_is_rejected(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         group.register_all(0)
         self.assertEqual(
             group.refused(group.register(0, 1, "other")),
@@ -145,7 +145,7 @@ class RegistrationTest(SynchronousTestCase):
         self.assertEqual(group.fsm.slots[0, 1].disk, disk("0.1"))
 
     def test_another_disk_for_a_sole_replica_is_rejected(self) -> None:
-        group = Machine(rf=1)
+        group = DrivenFSM(rf=1)
         group.register_all(0)
         self.assertEqual(
             group.refused(group.register(0, 0, "other")),
@@ -153,7 +153,7 @@ class RegistrationTest(SynchronousTestCase):
         )
 
     def test_missing_servers_are_listed(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         group.register_all(0)
         group.register(1, 1)
         self.assertEqual(group.fsm.missing(), ["s1.0", "s1.2"])
@@ -168,13 +168,13 @@ class RegistrationTest(SynchronousTestCase):
         self.assertEqual(group.fsm.missing(), [], "it has registered before")
 
     def test_a_long_list_of_missing_servers_is_abbreviated(self) -> None:
-        line = Machine(rf=1, partitions=50).fsm.waiting_message()
+        line = DrivenFSM(rf=1, partitions=50).fsm.waiting_message()
         self.assertIn("waiting for s0, s1, s2, s3, s4, s5, s6, s7 and 42 more (0 of 50 registered)", line)
 
 
 class ReplacementTest(SynchronousTestCase):
     def setUp(self) -> None:
-        self.group = Machine()
+        self.group = DrivenFSM()
         self.group.register_all(0)
 
     def refusal(self, partition: int, replica: int) -> str:
@@ -249,7 +249,7 @@ class ReplacementTest(SynchronousTestCase):
         self.assertEqual(self.refusal(1, 1), "s1.1 has never registered: it needs no replacement, just start it")
         for partition, replica in ((2, 0), (0, 3), (MANAGERS, 3)):
             self.assertEqual(self.refusal(partition, replica), "this cluster has no such node")
-        self.group = Machine(rf=1, manager_count=1)
+        self.group = DrivenFSM(rf=1, manager_count=1)
         self.group.register_all(0)
         for partition, name in ((0, "s0"), (MANAGERS, "m")):
             self.assertEqual(
@@ -272,7 +272,7 @@ class ReplacementTest(SynchronousTestCase):
 
 class RowsTest(SynchronousTestCase):
     def test_malformed_rows_are_rejected(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         good = dict(group.rows)
         for key, row in ((b"x", b""), (b"s", b""), (b"f", good[TIME_KEY]), (b"s\0\0\0\0", b"x"), (b"c\0\0", b"x")):
             self.assertRaises(ValueError, ClusterFSM().restore, {**good, key: row}.items(), 1)
@@ -281,14 +281,14 @@ class RowsTest(SynchronousTestCase):
         """The state is the same for every registration order."""
         states = []
         for order in permutations(range(3)):
-            group = Machine(partitions=1)
+            group = DrivenFSM(partitions=1)
             for replica in order:
                 group.register(0, replica)
             states.append(group.rows)
         self.assertTrue(all(rows == states[0] for rows in states))
 
     def test_entries_must_be_consecutive(self) -> None:
-        group = Machine()
+        group = DrivenFSM()
         self.assertRaises(AssertionError, group.fsm.skip, 3)
         self.assertIsNone(group.fsm.misplaced(b"any key"))
 
@@ -300,7 +300,7 @@ class RowsTest(SynchronousTestCase):
 @given(st.integers(1, PARTITIONS_MAX), st.data())
 @settings(max_examples=50)
 def test_ownership_matches_the_partition_map(partitions: int, data: st.DataObject) -> None:
-    group = Machine(rf=1, partitions=partitions)
+    group = DrivenFSM(rf=1, partitions=partitions)
     found = group.fsm.partition_map()
     assert (found.epoch, found.cluster) == (1, cluster_id(managers(3)))
     assert [place for places in found.replicas for place in places] == list(group.settings.servers)
@@ -312,7 +312,7 @@ def test_ownership_matches_the_partition_map(partitions: int, data: st.DataObjec
 
 def test_a_cluster_keeps_its_initial_ranges() -> None:
     """The ranges may have been computed by another version of MadKV."""
-    group = Machine(partitions=2)
+    group = DrivenFSM(partitions=2)
     cut = ((b"", 1), (b"old", 0))
     founded = ClusterFSM()
     founded.apply(1, 0, attrs.evolve(group.found, ranges=cut))
@@ -326,7 +326,7 @@ def test_a_cluster_keeps_its_initial_ranges() -> None:
 
 
 def test_a_sole_replica_is_named_after_its_group() -> None:
-    group = Machine(rf=1, manager_count=1)
+    group = DrivenFSM(rf=1, manager_count=1)
     assert (group.fsm.name_of(1, 0), group.fsm.name_of(MANAGERS, 0)) == ("s1", "m")
 
 

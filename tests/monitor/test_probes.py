@@ -9,7 +9,7 @@ from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.probes import not_ready, probe_body, process_not_ready, unhealthy
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.raft.configuration import Configuration
-from tests.replica.stepped import ELECTION_TICKS_MAX, Machine, ReplicaTestCase, put
+from tests.replica.stepped import ELECTION_TICKS_MAX, ReplicaTestCase, SteppedReplica, put
 from tools.fixtures.servers import server_factory
 
 
@@ -20,7 +20,7 @@ class ProbesTest(ReplicaTestCase):
         self.ranges: list[Any] = [["", None]]
         self.waiting = ""
 
-    def internals(self, machine: Machine) -> NodeInternals:
+    def internals(self, machine: SteppedReplica) -> NodeInternals:
         def status() -> dict[str, Any]:
             return {"role": machine.replica.core.role.value, "ranges": self.ranges, "waiting": self.waiting}
 

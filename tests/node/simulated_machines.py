@@ -53,7 +53,7 @@ class NodeDirectory:
         self.identity = attrs.evolve(self.identity, cluster=cluster)
 
 
-class Machine:
+class SimulatedMachine:
     """A simulated host with a data directory. It also acts as the `Process` that hosts its nodes."""
 
     tls = tls_files = None
@@ -139,9 +139,9 @@ class Machine:
             self.store.internet.dark.add(self.ip)
         self.ip = ip
 
-    def clone(self, ip: str) -> "Machine":
+    def clone(self, ip: str) -> "SimulatedMachine":
         """Return a stopped machine with a copy of this one's directory."""
-        clone = Machine(self.store, self.number, ip)
+        clone = SimulatedMachine(self.store, self.number, ip)
         shutil.copytree(self.root, clone.root, dirs_exist_ok=True)
         for partition, mine in self.directories.items():
             theirs = clone.directories[partition]
@@ -174,7 +174,9 @@ class Store:
         self.root, self.world = root, World(seed)
         self.internet = Internet(self.world)
         self.retired: list[Node] = []  # garbage-collecting them would run their coroutines
-        self.machines = [Machine(self, each, f"10.0.0.{each + 1}", f"kv{each}" * named) for each in range(count)]
+        self.machines = [
+            SimulatedMachine(self, each, f"10.0.0.{each + 1}", f"kv{each}" * named) for each in range(count)
+        ]
         if not count:
             return
         founder, *others = self.machines
@@ -185,7 +187,7 @@ class Store:
         if others:
             self.until_healthy()
 
-    def join(self, machine: Machine, founder: Machine) -> None:
+    def join(self, machine: SimulatedMachine, founder: SimulatedMachine) -> None:
         """Have the founder admit a machine, and start it."""
         self.internet.names[machine.name] = machine.ip
         silent = Reactor(self.internet, machine.ip, LocalClock(self.world, lambda: None), lambda: None)
@@ -209,11 +211,11 @@ class Store:
         while over.active():
             self.world.step()
 
-    def until_healthy(self, *down: Machine) -> None:
+    def until_healthy(self, *down: SimulatedMachine) -> None:
         """Wait until all machines except `down` are connected voters with a leader and a correct published address."""
         machines = [each for each in self.machines if each not in down]
 
-        def is_healthy(machine: Machine) -> bool:
+        def is_healthy(machine: SimulatedMachine) -> bool:
             hosts, peers = machine.hosts, [each.number for each in machines if each is not machine]
             return (
                 len(hosts) == 2

@@ -7,7 +7,7 @@ import pytest
 from madkv.node.transport.clones import CloneGuard
 from madkv.raft.succession import Reason
 from madkv.storage.directory.directory import Identity
-from tests.node.simulated_machines import Machine, Store
+from tests.node.simulated_machines import SimulatedMachine, Store
 
 COPY = "this directory is a copy of another machine's: "
 
@@ -17,7 +17,7 @@ def store(tmp_path: Path) -> Store:
     return Store(tmp_path, 3)
 
 
-def is_accepted(machine: Machine) -> bool:
+def is_accepted(machine: SimulatedMachine) -> bool:
     return any(node.serving.host.links.was_accepted for node in machine.nodes if node.has_store)
 
 

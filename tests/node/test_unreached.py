@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.node.simulated_machines import Machine, Store
+from tests.node.simulated_machines import SimulatedMachine, Store
 
 
 def test_both_ends_report_a_cut_until_the_link_is_back(tmp_path: Path) -> None:
@@ -12,7 +12,7 @@ def test_both_ends_report_a_cut_until_the_link_is_back(tmp_path: Path) -> None:
     def reports() -> list[list[dict[str, int]]]:
         return [[host.status()["unreached_seconds"] for host in machine.hosts] for machine in store.machines]
 
-    def run(seconds: float, machine: Machine) -> int:
+    def run(seconds: float, machine: SimulatedMachine) -> int:
         """Return the whole seconds that have passed on a machine's clock, which drifts."""
         began = machine.reactor.seconds()
         store.run(seconds)

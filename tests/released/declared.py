@@ -23,7 +23,7 @@ from tests.gateway.programs import patient
 from tests.processes import ROOT, madkv
 from tests.released.content import DAY_SECONDS
 from tests.released.directories import add_file
-from tests.released.machines import Machines, command, run
+from tests.released.machines import MixedMachines, command, run
 from tests.released.restricted import FIRST, FLUSH, client_with, enrol
 from tests.released.stores import BACKUP, FLUSHED, LOGGED, archive_of, install_timeless
 from tools.common import namespace
@@ -91,7 +91,7 @@ def declarations(root: Path) -> list[str]:
     return [f"--program={name},write={name}/,read=config/,secret-file={root}/{name}.secret" for name in PROGRAMS]
 
 
-def populate(machines: Machines, installed: Path) -> None:
+def populate(machines: MixedMachines, installed: Path) -> None:
     """Start a store, enrol and revoke programs, and write VALUES before and after a flush."""
     root = machines.root
     root.mkdir()
@@ -117,7 +117,7 @@ def populate(machines: Machines, installed: Path) -> None:
 def make(scratch: Path) -> None:
     """Populate a store using 0.3.0, kill it, and archive it with the programs' files and a backup."""
     installed = install_timeless(scratch / "released", released.FIFTH)
-    with Machines(scratch / "store", [FIRST], tls=True) as machines:
+    with MixedMachines(scratch / "store", [FIRST], tls=True) as machines:
         populate(machines, installed)
         run(installed, "backup", machines.root / BACKUP, "--managers", FIRST)
     with tarfile.open(ARCHIVE, "w:xz") as archive:
@@ -127,7 +127,7 @@ def make(scratch: Path) -> None:
 
 def verify(root: Path) -> None:
     """Check that certificates and secrets still give exactly their rights, and that the gateway serves its data."""
-    with Machines(root, [FIRST], tls=True) as machines:
+    with MixedMachines(root, [FIRST], tls=True) as machines:
         run(None, "check", machines.directory(0))
         machines.launch([0], None, *declarations(root))
         machines.wait_until_healthy()

@@ -16,7 +16,7 @@ from madkv.levels import FLOOR
 from tests.files import unpack
 from tests.processes import Process, madkv_command
 from tests.released import content, dying
-from tests.released.machines import Machines, run, wait_until
+from tests.released.machines import MixedMachines, run, wait_until
 from tests.released.stores import ADDRESSES, LOGGED, MANIFEST, STORES, archive_of, verify_content
 from tests.storage import full_disk
 from tools.common import namespace
@@ -27,7 +27,7 @@ DISKS = (0, True), (4, True), (64, True), (0, False), (64, False)
 REFUSAL = "is full: free some space there"
 
 
-def verify(machines: Machines) -> None:
+def verify(machines: MixedMachines) -> None:
     """Check that the running machines have reached the floor with all their data."""
     machines.wait_until_healthy()
     machines.wait_for_level(FLOOR)
@@ -41,7 +41,7 @@ def kill(commit: str, name: str, root: Path) -> None:
     """Start the first machine until it has died at every point. Any others run undisturbed."""
     count, tls = STORES[name]
     (marks := root / "marks").mkdir()
-    with Machines(unpack(archive_of(commit, name), root), ADDRESSES[:count], tls) as machines:
+    with MixedMachines(unpack(archive_of(commit, name), root), ADDRESSES[:count], tls) as machines:
         machines.launch(range(1, count), None)
         words = [*dying.command(marks, "madkv"), "start", "--dir", str(machines.directory(0))]
         dying.start_until_all_are_reached(words, marks, "s0.0")
@@ -54,7 +54,7 @@ def fill(commit: str, name: str, root: Path) -> None:
     """Start on a disk that another file has filled. The machine must serve, or say why not, until that file goes."""
     for free_kib, has_reserve in DISKS:
         (scratch := root / f"{free_kib}-{has_reserve}").mkdir()
-        with Machines(scratch, ADDRESSES[:1], tls=False) as machines:
+        with MixedMachines(scratch, ADDRESSES[:1], tls=False) as machines:
             machines.directory(0).mkdir()
             full_disk.mount(str(machines.directory(0)), "-o", "size=128m")
             unpack(archive_of(commit, name), scratch)

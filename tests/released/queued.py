@@ -15,7 +15,7 @@ from pathlib import Path
 from madkv.levels import FLOOR
 from tests.released.declared import gateway, verify_values, write_values
 from tests.released.directories import add_file
-from tests.released.machines import Machines, program, run
+from tests.released.machines import MixedMachines, program, run
 from tests.released.stores import ADDRESSES, BACKUP, HERE, archive_of
 from tools.common import namespace
 from tools.harness import released
@@ -29,7 +29,7 @@ LONG_PREFIX = "long/" * 200
 def make(scratch: Path) -> None:
     """Populate a store using 0.5.0, kill it, and archive it with a backup."""
     installed = released.shared(released.SEVENTH)
-    with Machines(scratch / "store", ADDRESSES[:1], tls=False) as machines:
+    with MixedMachines(scratch / "store", ADDRESSES[:1], tls=False) as machines:
         machines.create(installed)
         assert {(node["version"], node["level"]) for node in machines.status()["nodes"]} == {("0.5.0", 7)}
         with gateway(installed, machines.managers, scratch / "gateway.log") as call:
@@ -52,7 +52,7 @@ def verify(address: str, scratch: Path) -> None:
 def main() -> None:
     namespace.enter("MADKV_STORES_NAMESPACE", ["--net"], "ip link set lo up")
     if sys.argv[1:]:
-        with Machines(Path(sys.argv[1]), ADDRESSES[:1], tls=False) as machines:
+        with MixedMachines(Path(sys.argv[1]), ADDRESSES[:1], tls=False) as machines:
             machines.launch([0], None)
             machines.wait_until_healthy()
             machines.wait_for_level(FLOOR)

@@ -29,7 +29,7 @@ from madkv.state.state_machine import StateMachine
 from tests.processes import ROOT, madkv
 from tests.released import content
 from tests.released.directories import add_file, opened
-from tests.released.machines import Machines, program, run
+from tests.released.machines import MixedMachines, program, run
 from tests.released.stores import BACKUP, FLUSHED, LOGGED, MANIFEST, archive_of, install_timeless, verify_content
 from tools.common import namespace
 from tools.harness import forking, released
@@ -61,7 +61,7 @@ def spanning(prefix: str) -> list[bytes]:
     return [f"{start}{prefix}spanning".encode() for start in ("", SPLIT)]
 
 
-def populate(machines: Machines, installed: Path, name: str) -> dict[str, Any]:
+def populate(machines: MixedMachines, installed: Path, name: str) -> dict[str, Any]:
     """Add a program with its data, a revoked one and an invitation. Then add and remove a machine."""
     root, prefix = machines.root, PROGRAMS[name]
     (other,) = set(PROGRAMS.values()) - {prefix}
@@ -85,7 +85,7 @@ def populate(machines: Machines, installed: Path, name: str) -> dict[str, Any]:
 def make(commit: str, scratch: Path) -> None:
     """Populate a store, flush it, populate it again, kill it, and archive it with all certificates and a backup."""
     installed = install_timeless(scratch / "released", commit)
-    with Machines(scratch / "store", [FIRST], tls=True, partitions=2) as machines:
+    with MixedMachines(scratch / "store", [FIRST], tls=True, partitions=2) as machines:
         machines.launch([0], installed, FIRST, "--secure", "--partitions", "2", "--splits", SPLIT)
         machines.wait_until_healthy()
         receipts = {FLUSHED: populate(machines, installed, "flushed")}
@@ -149,7 +149,7 @@ def verify(root: Path) -> None:
     """Check that an unpacked store is undamaged, and serves its data to exactly those who may have it."""
     manifest = json.loads((root / MANIFEST).read_text())
     receipts = manifest["receipts"]
-    with Machines(root, [FIRST], tls=True, partitions=2) as machines:
+    with MixedMachines(root, [FIRST], tls=True, partitions=2) as machines:
         run(None, "check", machines.directory(0))
         verify_owners(machines.directory(0) / "s0.0", receipts)
         machines.launch([0], None)

@@ -23,7 +23,7 @@ from tests.processes import ROOT, madkv
 from tests.released import content
 from tests.released.declared import gateway, verify_values, write_values
 from tests.released.directories import add_file
-from tests.released.machines import Machines, program, run, wait_until
+from tests.released.machines import MixedMachines, program, run, wait_until
 from tests.released.restricted import FIRST, FLUSH, client_with, enrol
 from tests.released.stores import (
     BACKUP,
@@ -66,7 +66,7 @@ def placement(status: dict[str, Any]) -> dict[str, Any]:
     return {"cluster": status["cluster"], "copies": status["copies"], "partitions": partitions}
 
 
-def populate(machines: Machines, installed: Path, has_zones: bool) -> dict[str, Any]:
+def populate(machines: MixedMachines, installed: Path, has_zones: bool) -> dict[str, Any]:
     """Write to three machines, split, add a fourth, flush, and write again. Return the receipts of the content."""
 
     def write(prefix: str) -> Any:
@@ -105,7 +105,7 @@ def populate(machines: Machines, installed: Path, has_zones: bool) -> dict[str, 
 def make(commit: str, scratch: Path) -> None:
     """Populate a store using a release, kill it, and archive it with the program's certificate and a backup."""
     installed = install_timeless(scratch / "released", commit)
-    with Machines(scratch / "store", ADDRESSES[:COPIES], tls=True) as machines:
+    with MixedMachines(scratch / "store", ADDRESSES[:COPIES], tls=True) as machines:
         receipts = populate(machines, installed, has_zones=LEVELS[commit] >= 8)
         run(installed, "backup", machines.root / BACKUP, "--address", machines.managers)
         status = machines.status()
@@ -121,7 +121,7 @@ def make(commit: str, scratch: Path) -> None:
 def verify(root: Path) -> None:
     """Check that each replica is undamaged and stays where it was, and that both partitions serve their data."""
     manifest = json.loads((root / MANIFEST).read_text())
-    with Machines(root, ADDRESSES, tls=True, partitions=2) as machines:
+    with MixedMachines(root, ADDRESSES, tls=True, partitions=2) as machines:
         machines.copies = COPIES
         for number in range(len(ADDRESSES)):
             done = madkv("check", machines.directory(number))

@@ -87,7 +87,7 @@ class FailingStorage(FakeStorage):
         super().write(batch)
 
 
-class Machine:
+class SteppedReplica:
     """A replica with its disk and its recorded failures."""
 
     def __init__(self, group: "Group", number: int) -> None:
@@ -148,7 +148,7 @@ class Group:
         self.isolated: set[int] = set()
         self.lost: tuple[type[Message], ...] = ()
         """The kinds of message that never arrive."""
-        self.machines = [Machine(self, number) for number in range(count)]
+        self.machines = [SteppedReplica(self, number) for number in range(count)]
         self.configuration = Configuration(frozenset(machine.member for machine in self.machines))
         for machine in self.machines:
             machine.start()
@@ -177,7 +177,7 @@ class Group:
             self.clock.advance(TICK_SECONDS)
             self.settle()
 
-    def elect(self, number: int) -> Machine:
+    def elect(self, number: int) -> SteppedReplica:
         """Wait until this replica is the leader of the highest term."""
         core = self.machines[number].replica.core
 

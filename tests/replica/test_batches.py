@@ -16,7 +16,7 @@ from madkv.wire.transactions import (
 )
 from madkv.wire.two_phase import RESOLVE_COMMIT, TransactionId
 from madkv.wire.writes import DELETE, DELETE_RANGE, PUT, SWAP, TRANSACT, Write, Writes, single
-from tests.replica.stepped import Group, Machine, ReplicaTestCase, put
+from tests.replica.stepped import Group, ReplicaTestCase, SteppedReplica, put
 
 
 def puts(session: int, first: int, *keys: bytes, value: bytes = b"v") -> Writes:
@@ -26,7 +26,7 @@ def puts(session: int, first: int, *keys: bytes, value: bytes = b"v") -> Writes:
 class BatchesTest(ReplicaTestCase):
     """Three replicas. `answers` collects the leader's responses in order."""
 
-    def begin(self) -> tuple[Group, Machine, int]:
+    def begin(self) -> tuple[Group, SteppedReplica, int]:
         group = self.make(3)
         leader = group.elect(0)
         opened = leader.propose(OpenSession(b"c" * 16))
@@ -34,10 +34,10 @@ class BatchesTest(ReplicaTestCase):
         self.answers: list[Any] = []
         return group, leader, opened[0]
 
-    def submit(self, leader: Machine, writes: Writes) -> None:
+    def submit(self, leader: SteppedReplica, writes: Writes) -> None:
         leader.replica.propose(writes, self.answers.append)
 
-    def batches(self, machine: Machine) -> list[list[list[Write]]]:
+    def batches(self, machine: SteppedReplica) -> list[list[list[Write]]]:
         """Return each entry's writes, grouped by message."""
         entries = [entry for entry in machine.disk_image.log if entry.kind is EntryKind.OPERATION]
         operations = [decode(entry.payload)[1] for entry in entries]

@@ -8,7 +8,7 @@ from madkv.replica import interfaces
 from madkv.state.operations import RaiseLevel
 from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number, encode_transaction
 from madkv.wire.writes import GRANT, RENEW, TRANSACT, single
-from tests.replica.stepped import TICK_SECONDS, Group, Machine, ReplicaTestCase
+from tests.replica.stepped import TICK_SECONDS, Group, ReplicaTestCase, SteppedReplica
 
 TTL_SECONDS = 5
 
@@ -16,7 +16,7 @@ TTL_SECONDS = 5
 class GroupTimeTest(ReplicaTestCase):
     """A group whose key `k` is attached to a lease with a TTL of 5 s."""
 
-    def begin(self, count: int) -> tuple[Group, Machine]:
+    def begin(self, count: int) -> tuple[Group, SteppedReplica]:
         group = self.make(count)
         leader = group.elect(0)
         self.execute(group, leader, RaiseLevel(LATEST))
@@ -26,15 +26,15 @@ class GroupTimeTest(ReplicaTestCase):
         self.granted = group.clock.seconds()
         return group, leader
 
-    def execute(self, group: Group, leader: Machine, operation: Any) -> Any:
+    def execute(self, group: Group, leader: SteppedReplica, operation: Any) -> Any:
         answers = leader.propose(operation)
         group.settle()
         return answers[0]
 
-    def renew(self, group: Group, leader: Machine) -> Any:
+    def renew(self, group: Group, leader: SteppedReplica) -> Any:
         return self.execute(group, leader, single(RENEW, b"k", encode_number(self.lease)))
 
-    def seconds_lived(self, group: Group, leader: Machine) -> float:
+    def seconds_lived(self, group: Group, leader: SteppedReplica) -> float:
         """Wait until the key has expired. Return the seconds since its lease was granted."""
         group.until(lambda: leader.pairs.get(b"k") is None)
         lived: float = group.clock.seconds() - self.granted

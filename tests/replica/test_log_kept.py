@@ -6,14 +6,14 @@ from madkv.limits import MIB
 from madkv.raft.messages import SnapshotChunk
 from madkv.replica import disk_work, snapshot_transfer
 from madkv.storage.room import RESERVE_BYTES_MIN
-from tests.replica.stepped import ELECTION_TICKS_MAX, Group, Machine, ReplicaTestCase, put
+from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, SteppedReplica, put
 from tools.sim.disk_space import AMPLE
 
 
 class LogKeptTest(ReplicaTestCase):
     """The log is compacted in steps of about 64 entries, the granularity of its size index."""
 
-    def filled(self, data_bytes: int = 100_000, **tuning: int) -> tuple[Group, Machine]:
+    def filled(self, data_bytes: int = 100_000, **tuning: int) -> tuple[Group, SteppedReplica]:
         """Return a group holding this much data, and its leader, which by itself retains almost no log."""
         group = self.make(3, flush_writes=8, log_bytes_kept=1000, chunk_bytes=3000, **tuning)
         leader = group.elect(0)
@@ -22,14 +22,14 @@ class LogKeptTest(ReplicaTestCase):
             group.settle()
         return group, leader
 
-    def write(self, group: Group, leader: Machine, count: int) -> None:
+    def write(self, group: Group, leader: SteppedReplica, count: int) -> None:
         """Overwrite one key with a short value repeatedly, three times per tick."""
         for _ in range(count // 3):
             for _ in range(3):
                 leader.propose(put(b"key", bytes(50)))
             group.tick()
 
-    def snapshots_after(self, group: Group, leader: Machine) -> int:
+    def snapshots_after(self, group: Group, leader: SteppedReplica) -> int:
         """Heal the network. Return how many snapshot transfers the leader started until all replicas caught up."""
         group.isolated = set()
         group.tick(ELECTION_TICKS_MAX)
@@ -63,7 +63,7 @@ class LogKeptTest(ReplicaTestCase):
         disk.is_fast = True
         self.assertEqual(self.snapshots_after(group, leader), 1)
 
-    def transferring(self) -> tuple[Group, Machine]:
+    def transferring(self) -> tuple[Group, SteppedReplica]:
         """Return a group whose leader has ample space, and has begun a snapshot for replica 2, whose disk waits."""
         group, leader = self.filled(data_bytes=20_000, log_bytes_held_max=2000, restart_ticks=0)
         leader.disk_image.free_bytes = AMPLE
@@ -75,7 +75,7 @@ class LogKeptTest(ReplicaTestCase):
         self.assertEqual(leader.replica.counted["snapshots_under_way"], 1)
         return group, leader
 
-    def installed(self) -> tuple[Group, Machine]:
+    def installed(self) -> tuple[Group, SteppedReplica]:
         """Like `transferring`, but replica 2 has slowly received the snapshot, and still lacks the writes since."""
         group, leader = self.transferring()
         for _ in range(20):

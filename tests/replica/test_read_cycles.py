@@ -7,11 +7,11 @@ from unittest import mock
 from madkv.errors import NotLeader
 from madkv.raft.messages import Heartbeat
 from madkv.replica.applier import Applier
-from tests.replica.stepped import Group, Machine, ReplicaTestCase, put
+from tests.replica.stepped import Group, ReplicaTestCase, SteppedReplica, put
 
 
 class ReadCyclesTest(ReplicaTestCase):
-    def begin(self, count: int = 3) -> tuple[Group, Machine]:
+    def begin(self, count: int = 3) -> tuple[Group, SteppedReplica]:
         """Return a group and its leader, which has just served a read and so is not idle."""
         group = self.make(count)
         leader = group.elect(0)

@@ -24,7 +24,7 @@ from madkv.wire.writes import PREPARE, PUT, single
 from tools.fixtures.writes import only
 from tools.scenes.scene import Scene, with_settings
 from tools.sim.cluster_clients import ClientHost
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 from tools.sim.machines.hosts import Host
 from tools.sim.machines.spread import SpreadSimulation
 from tools.sim.reactor import Reactor
@@ -50,10 +50,10 @@ class LoadedScene(Scene):
         self.follower = next(each for each in self.machines if each is not self.first)
 
     @property
-    def leader(self) -> Machine | None:
+    def leader(self) -> SimulatedReplica | None:
         return self.group.leader
 
-    def replica(self, machine: Machine) -> Replica:
+    def replica(self, machine: SimulatedReplica) -> Replica:
         assert machine.replica is not None
         return machine.replica
 

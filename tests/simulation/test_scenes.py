@@ -11,7 +11,7 @@ from madkv.raft.core import Role
 from madkv.replica.replica import Replica
 from tests.simulation.scenes import LoadedScene
 from tools.scenes.scene import core_of
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 
 LONG = 1e6
 
@@ -210,7 +210,7 @@ class HangingDiskTest(SynchronousTestCase):
         self.assertIs(scene.leader, scene.first)
         self.assertEqual(scene.answers.keys(), {"done"})
 
-    def write_tables_slowly(self, replica: Replica, machine: Machine) -> None:
+    def write_tables_slowly(self, replica: Replica, machine: SimulatedReplica) -> None:
         run = machine.disk.run
 
         def run_slowly(*work: Any, **about: Any) -> None:

@@ -10,7 +10,7 @@ from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import PreVote, Vote, VoteReply
 from tools.lab.lab import ClientRequest, Lab, core_of
 from tools.lab.quorums import Obstacle, Quorums, Support, fault_between
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 from tools.sim.trace.describe import count, objection, why_handing_over
 from tools.sim.trace.waits import waits_of
 
@@ -68,7 +68,7 @@ def _why_no_write_commits(lab: Lab, quorums: Quorums) -> Iterator[str]:
         yield f"Cut links: {_cut_links(lab)}"
 
 
-def _about_election(lab: Lab, quorums: Quorums, electable: Sequence[Machine]) -> Iterator[str]:
+def _about_election(lab: Lab, quorums: Quorums, electable: Sequence[SimulatedReplica]) -> Iterator[str]:
     """Say who can be elected, and whether that needs a new election."""
     cores = quorums.cores
     running = [machine for machine, core in cores.items() if _can_win_its_term(lab, machine, core)]
@@ -83,7 +83,7 @@ def _about_election(lab: Lab, quorums: Quorums, electable: Sequence[Machine]) ->
         yield f"The vote of term {term} is split: {why}"
 
 
-def _can_win_its_term(lab: Lab, machine: Machine, core: RaftCore) -> bool:
+def _can_win_its_term(lab: Lab, machine: SimulatedReplica, core: RaftCore) -> bool:
     """Return whether a replica is a candidate that a quorum has voted for, or would."""
     if core.role is not Role.CANDIDATE:
         return False
@@ -134,13 +134,13 @@ def _about_leader(lab: Lab, quorums: Quorums, support: Support) -> Iterator[str]
         yield f"{machine} accepts no write while it hands its leadership to {successor}{why_handing_over(core)}"
 
 
-def _is_removed(lab: Lab, quorums: Quorums, machine: Machine) -> bool:
+def _is_removed(lab: Lab, quorums: Quorums, machine: SimulatedReplica) -> bool:
     """Return whether the latest leader has removed a replica, with an entry that a running replica still has."""
     is_held = any(core.configuration == lab.configuration for core in quorums.cores.values())
     return is_held and machine.member not in lab.configuration.members
 
 
-def _about_queued_writes(machine: Machine, core: RaftCore) -> Iterator[str]:
+def _about_queued_writes(machine: SimulatedReplica, core: RaftCore) -> Iterator[str]:
     """Explain the writes that a leader has received, but that are not in its log."""
     assert machine.replica is not None
     if (queued := machine.replica._proposals.queued) and core.commit_index < core.log.last_index:
@@ -169,7 +169,7 @@ def why_pending(lab: Lab, request: ClientRequest) -> str:
     return "pending"
 
 
-def chances(lab: Lab, candidate: Machine, core: RaftCore) -> str:
+def chances(lab: Lab, candidate: SimulatedReplica, core: RaftCore) -> str:
     """Say who would vote for a replica and who would not, in its present election or else in one that it began now."""
     voters = _voters_by_objection(lab, candidate, core, is_pre=False)
     term = core.term if core.role is Role.CANDIDATE else core.term + 1
@@ -184,18 +184,18 @@ def chances(lab: Lab, candidate: Machine, core: RaftCore) -> str:
     return f"Would vote for {candidate} in term {term}: {names}{_refusals(voters)}."
 
 
-def _candidates(lab: Lab, term: int) -> dict[Machine, RaftCore]:
+def _candidates(lab: Lab, term: int) -> dict[SimulatedReplica, RaftCore]:
     """Return the running candidates of a term."""
     cores = ((machine, core_of(machine)) for machine in lab.group.machines)
     return {machine: core for machine, core in cores if core and core.role is Role.CANDIDATE and core.term == term}
 
 
-def _willing(lab: Lab, candidate: Machine, core: RaftCore) -> list[Machine]:
+def _willing(lab: Lab, candidate: SimulatedReplica, core: RaftCore) -> list[SimulatedReplica]:
     """Return the other voters that have voted for a candidate, or would if its request arrived now."""
     return _voters_by_objection(lab, candidate, core, is_pre=False)[""]
 
 
-def _refusals(voters: Mapping[str, Sequence[Machine]]) -> str:
+def _refusals(voters: Mapping[str, Sequence[SimulatedReplica]]) -> str:
     """Return one sentence for each objection."""
     text = ""
     for why, names in voters.items():
@@ -205,12 +205,14 @@ def _refusals(voters: Mapping[str, Sequence[Machine]]) -> str:
     return text
 
 
-def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore, *, is_pre: bool) -> dict[str, list[Machine]]:
+def _voters_by_objection(
+    lab: Lab, candidate: SimulatedReplica, core: RaftCore, *, is_pre: bool
+) -> dict[str, list[SimulatedReplica]]:
     """Group the other voters by why they would refuse the candidate now. The reason is empty if they would not.
 
     A PreVote needs no disk. What has been granted counts, whatever has happened since.
     """
-    voters: dict[str, list[Machine]] = defaultdict(list)
+    voters: dict[str, list[SimulatedReplica]] = defaultdict(list)
     is_candidate = core.role is Role.CANDIDATE
     for machine in lab.group.machines:
         other, log = core_of(machine), core.log
@@ -236,7 +238,7 @@ def _voters_by_objection(lab: Lab, candidate: Machine, core: RaftCore, *, is_pre
     return voters
 
 
-def _has_granted(lab: Lab, voter: Machine, candidate: RaftCore) -> bool:
+def _has_granted(lab: Lab, voter: SimulatedReplica, candidate: RaftCore) -> bool:
     """Return whether a voter's vote has reached a candidate, or is on its way."""
     vote = VoteReply(voter.member, candidate.member, candidate.term, granted=True)
     is_in_flight = any(flight.message == vote and not flight.is_lost for flight in lab.network.flights.values())

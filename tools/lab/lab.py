@@ -16,7 +16,7 @@ from tools.lab.membership import VoterChange
 from tools.lab.network import SlowNetwork
 from tools.lab.session import SECONDS_MAX, BadSession, Session, Step
 from tools.linearizability.history import Operation
-from tools.sim.group import Group, Machine
+from tools.sim.group import Group, SimulatedReplica
 from tools.sim.trace.describe import answer_text, call_text
 from tools.sim.trace.events import Kind, Trace
 from tools.sim.trace.recorder import Recorder
@@ -34,7 +34,7 @@ SEEK_MS_MAX = 5000
 """How far `Lab.seek` advances if no event occurs."""
 
 
-class Server(Machine):
+class Server(SimulatedReplica):
     """A machine named as in the Raft paper: S1, S2 and so on."""
 
     def __str__(self) -> str:
@@ -44,7 +44,7 @@ class Server(Machine):
 class Servers(Group):
     """The laboratory's Raft group."""
 
-    def _machine(self, number: int) -> Machine:
+    def _machine(self, number: int) -> SimulatedReplica:
         return Server(self, number)
 
 
@@ -53,7 +53,7 @@ class ClientRequest:
     """A client's request to one replica. `response` is empty until the client receives one."""
 
     operation: Operation
-    machine: Machine
+    machine: SimulatedReplica
     response: str = ""
     is_refused: bool = False
     has_arrived: bool = False
@@ -185,7 +185,7 @@ class Lab:
                     raise BadSession(f"{machine} is down")
                 self._inject_replica_fault(machine, machine.replica, step.action)
 
-    def _inject_replica_fault(self, machine: Machine, replica: Replica, action: str) -> None:
+    def _inject_replica_fault(self, machine: SimulatedReplica, replica: Replica, action: str) -> None:
         note = self.world.note
         match action:
             case "crash":
@@ -209,7 +209,7 @@ class Lab:
                 replica.core.campaign()
                 replica._cycles.wake()
 
-    def _set_link(self, one: Machine, other: Machine, *, is_down: bool) -> None:
+    def _set_link(self, one: SimulatedReplica, other: SimulatedReplica, *, is_down: bool) -> None:
         self.network.set_link(one.number, other.number, is_down=is_down)
         if is_down:
             self.world.note("cut between", lambda: f"{one} and {other}")
@@ -230,7 +230,7 @@ class Lab:
 
     # --- Clients ----------------------------------------------------------------------------------------------------
 
-    def _request(self, machine: Machine, *, is_write: bool) -> None:
+    def _request(self, machine: SimulatedReplica, *, is_write: bool) -> None:
         """Send a request from a new client to a replica. Every write has a unique value."""
         number = len(self.requests)
         value = b"%d" % (number + 1) if is_write else None
@@ -270,6 +270,6 @@ class Lab:
         self.journal.add(f"Response to {request}: {request.response}", is_milestone=True)
 
 
-def core_of(machine: Machine) -> RaftCore | None:
+def core_of(machine: SimulatedReplica) -> RaftCore | None:
     """Return the machine's Raft core, or None while it is down."""
     return None if machine.replica is None else machine.replica.core

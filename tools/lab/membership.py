@@ -3,13 +3,13 @@
 from madkv.raft.configuration import Configuration
 from madkv.raft.pending_change import PendingChange
 from tools.lab.session import BadSession
-from tools.sim.group import Group, Machine
+from tools.sim.group import Group, SimulatedReplica
 
 
 class VoterChange:
     """Asks the leader with the highest term to add or remove a voter. Raises BadSession if it cannot begin now."""
 
-    def __init__(self, group: Group, machine: Machine, *, is_added: bool) -> None:
+    def __init__(self, group: Group, machine: SimulatedReplica, *, is_added: bool) -> None:
         leader = group.leader
         if leader is None or leader.replica is None:
             raise BadSession("a membership change needs a leader")

@@ -10,7 +10,7 @@ import attrs
 from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore
 from tools.lab.lab import Lab
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 
 
 class Obstacle(Enum):
@@ -28,7 +28,7 @@ class Obstacle(Enum):
 class Support:
     """The voters that a replica can count on, and those that it cannot. They are the voters in its own log."""
 
-    machine: Machine
+    machine: SimulatedReplica
     present: list[Member]
     absent: dict[Member, Obstacle]
 
@@ -61,15 +61,15 @@ class Quorums:
         self.contenders = [self._for_election(machine) for machine in self.cores if self._may_run(machine)]
         """The voters that would elect each replica that can start an election."""
 
-    def is_outdated(self, leader: Machine) -> bool:
+    def is_outdated(self, leader: SimulatedReplica) -> bool:
         """Return whether a reply to its heartbeats will tell a leader of a newer term."""
         return any(self.cores[each].term > self.cores[leader].term for each in self._answering(leader))
 
-    def _for_writes(self, leader: Machine) -> Support:
+    def _for_writes(self, leader: SimulatedReplica) -> Support:
         term = self.cores[leader].term
         return self._support(leader, {each: Obstacle.NEWER_TERM for each, c in self.cores.items() if c.term > term})
 
-    def _for_election(self, contender: Machine) -> Support:
+    def _for_election(self, contender: SimulatedReplica) -> Support:
         log = self.cores[contender].log
         refusals = {each: Obstacle.HAS_LEADER for leader in self.lasting for each in self._answering(leader)}
         for machine, core in self.cores.items():
@@ -77,7 +77,7 @@ class Quorums:
                 refusals[machine] = Obstacle.NEWER_LOG
         return self._support(contender, refusals)
 
-    def _support(self, machine: Machine, refusals: dict[Machine, Obstacle]) -> Support:
+    def _support(self, machine: SimulatedReplica, refusals: dict[SimulatedReplica, Obstacle]) -> Support:
         present, absent = [], {}
         for member in sorted(self.cores[machine].configuration.voters):
             voter = self._lab.group.machines[member.replica]
@@ -87,17 +87,17 @@ class Quorums:
                 present.append(member)
         return Support(machine, present, absent)
 
-    def _may_run(self, machine: Machine) -> bool:
+    def _may_run(self, machine: SimulatedReplica) -> bool:
         """A replica must store its own vote, and waits for as long as it hears from a leader."""
         core = self.cores[machine]
         has_leader = any(machine in self._answering(leader) for leader in self.lasting)
         return not machine.disk.hangs and not has_leader and (core.is_voter or core._may_campaign())
 
-    def _stays_in_office(self, leader: Machine) -> bool:
+    def _stays_in_office(self, leader: SimulatedReplica) -> bool:
         answering = [each.member for each in self._answering(leader)]
         return self.cores[leader].configuration.is_quorum(answering) and not self.is_outdated(leader)
 
-    def _answering(self, leader: Machine) -> list[Machine]:
+    def _answering(self, leader: SimulatedReplica) -> list[SimulatedReplica]:
         """Return a leader, and the members that answer its heartbeats."""
         leading = self.cores[leader]
         return [
@@ -109,7 +109,7 @@ class Quorums:
         ]
 
 
-def fault_between(lab: Lab, machine: Machine, voter: Machine) -> Obstacle | None:
+def fault_between(lab: Lab, machine: SimulatedReplica, voter: SimulatedReplica) -> Obstacle | None:
     """Return the fault that keeps a voter from storing a vote for a machine, or its entries."""
     if not voter.is_up:
         return Obstacle.DOWN

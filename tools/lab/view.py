@@ -12,7 +12,7 @@ from tools.lab.lab import Lab, core_of
 from tools.lab.network import Flight
 from tools.lab.scenarios import SCENARIOS
 from tools.lab.session import encode_session
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 from tools.sim.trace.events import LogEntry, State
 
 EVENTS_SHOWN = 60
@@ -77,7 +77,7 @@ def _guide_state(lab: Lab) -> dict[str, Any]:
     return {"isGoalReached": False, "wayBack": {"step": step, "session": json.loads(encode_session(session))}}
 
 
-def _election_state(lab: Lab, machine: Machine) -> dict[str, Any]:
+def _election_state(lab: Lab, machine: SimulatedReplica) -> dict[str, Any]:
     """Return a replica's election timer, the votes it has received, and who would vote for it."""
     core = core_of(machine)
     if core is None:
@@ -90,7 +90,7 @@ def _election_state(lab: Lab, machine: Machine) -> dict[str, Any]:
     }
 
 
-def _timer(lab: Lab, machine: Machine, core: RaftCore) -> list[float] | None:
+def _timer(lab: Lab, machine: SimulatedReplica, core: RaftCore) -> list[float] | None:
     """Return the election deadline and the maximum election timeout, or None for a leader."""
     if core.role is Role.LEADER or machine.replica is None:
         return None

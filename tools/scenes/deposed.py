@@ -4,7 +4,7 @@ ReadIndex passes them, because it asks a majority for each read. A leader that t
 """
 
 from tools.scenes.scene import ELECTION_SECONDS_MAX, SOON_SECONDS, Scene, core_of
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 
 
 def read_after_handover(scene: Scene) -> None:
@@ -43,7 +43,7 @@ def read_after_pause(scene: Scene) -> None:
     _read_after_replacement(scene, leader)
 
 
-def _steady_leader(scene: Scene) -> Machine:
+def _steady_leader(scene: Scene) -> SimulatedReplica:
     """Return a leader whose followers all have the old value, and answer its heartbeats."""
     leader = scene.elect()
     assert scene.run_for(SOON_SECONDS, scene.write(b"old", leader)), "clients make no progress"
@@ -51,7 +51,7 @@ def _steady_leader(scene: Scene) -> Machine:
     return leader
 
 
-def _read_after_replacement(scene: Scene, leader: Machine) -> None:
+def _read_after_replacement(scene: Scene, leader: SimulatedReplica) -> None:
     """Isolate the leader, write at its successor, and then read at the old leader."""
     scene.cut(leader)
     successor = scene.elect([machine for machine in scene.machines if machine is not leader])

@@ -13,7 +13,7 @@ from madkv.raft.messages import Append, HeartbeatReply, Message, PreVote, Vote
 from madkv.state.operations import AssignRanges, CloseSession, OpenSession
 from madkv.wire.writes import PUT, single
 from tools.scenes.scene import CLIENT_ID, ELECTION_SECONDS_MAX, KEY, SOON_SECONDS, Scene, core_of, with_settings
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 
 # --- Slow disks -------------------------------------------------------------------------------------------------------
 
@@ -58,7 +58,9 @@ def followers_are_silent_while_they_write(scene: Scene) -> None:
 # --- Power loss ------------------------------------------------------------------------------------------------------
 
 
-def _lose_a_write(scene: Scene, leader: Machine, slow: Machine, other: Machine, third: Machine) -> None:
+def _lose_a_write(
+    scene: Scene, leader: SimulatedReplica, slow: SimulatedReplica, other: SimulatedReplica, third: SimulatedReplica
+) -> None:
     """Write while one disk of the majority is stalled. Both members lose power, and only the stalled one restarts."""
     assert scene.run_for(SOON_SECONDS, scene.write(b"old", leader)), "clients make no progress"
     scene.cut(third)
@@ -105,14 +107,14 @@ def only_replica_loses_power(scene: Scene) -> None:
 
 def _ask_twice(
     scene: Scene,
-    forget: Callable[[Machine], None] = lambda voter: None,
-    prepare: Callable[[Machine, int], None] = lambda voter, term: None,
+    forget: Callable[[SimulatedReplica], None] = lambda voter: None,
+    prepare: Callable[[SimulatedReplica, int], None] = lambda voter, term: None,
 ) -> None:
     """Run two candidates in one term. The third replica votes for one, restarts, and hears from the other."""
     network = scene.network
     network.holds = lambda message: isinstance(message, Vote)
 
-    def candidates() -> list[Machine]:
+    def candidates() -> list[SimulatedReplica]:
         return [machine for machine in scene.machines if core_of(machine).role is Role.CANDIDATE]
 
     assert scene.run_for(ELECTION_SECONDS_MAX, lambda: len(candidates()) == 2), "clients make no progress"
@@ -123,7 +125,7 @@ def _ask_twice(
     prepare(voter, term)
     asked = voter.member
 
-    def let_ask(candidate: Machine) -> None:
+    def let_ask(candidate: SimulatedReplica) -> None:
         network.release(lambda message: (message.sender, message.to, message.term) == (candidate.member, asked, term))
 
     let_ask(first)
@@ -150,7 +152,7 @@ def slow_voter_loses_power(scene: Scene) -> None:
 def voter_in_the_term_loses_power(scene: Scene) -> None:
     """A replica that has already persisted the term votes, loses power, and is asked by another candidate."""
 
-    def hear_of_the_term(voter: Machine, term: int) -> None:
+    def hear_of_the_term(voter: SimulatedReplica, term: int) -> None:
         scene.run_for(SOON_SECONDS, lambda: core_of(voter).saved_hard_state.term == term)
 
     _ask_twice(scene, prepare=hear_of_the_term)
@@ -164,7 +166,7 @@ def voter_loses_its_disk(scene: Scene) -> None:
 # --- Deposed leaders -------------------------------------------------------------------------------------------------
 
 
-def _depose(scene: Scene, leader: Machine) -> None:
+def _depose(scene: Scene, leader: SimulatedReplica) -> None:
     """Elect another replica without the leader's knowledge, and write to it."""
     successor = scene.hand_over(leader)
     scene.cut(leader)
@@ -325,7 +327,7 @@ def new_leader_is_read(scene: Scene) -> None:
     scene.run_for(SOON_SECONDS, scene.read(successor))
 
 
-def two_entries_at_one_index(scene: Scene) -> tuple[Machine, Machine, Machine]:
+def two_entries_at_one_index(scene: Scene) -> tuple[SimulatedReplica, SimulatedReplica, SimulatedReplica]:
     """Have two leaders each append an entry that no other replica receives. The second then loses power.
 
     Return both leaders and the third replica.
@@ -400,7 +402,7 @@ def answer_is_lost(scene: Scene) -> None:
     assert scene.run_for(SOON_SECONDS, lambda: any(core_of(each).log.stable_index > last for each in others))
     scene.lose_power(leader)
 
-    def successor() -> Machine | None:
+    def successor() -> SimulatedReplica | None:
         return next((machine for machine in others if core_of(machine).role is Role.LEADER), None)
 
     assert scene.run_for(ELECTION_SECONDS_MAX, lambda: successor() is not None), "clients make no progress"
@@ -411,7 +413,7 @@ def answer_is_lost(scene: Scene) -> None:
     scene.run_for(SOON_SECONDS, write)
 
 
-def _deliver_duplicate(scene: Scene, forget: Callable[[Machine, int], None]) -> None:
+def _deliver_duplicate(scene: Scene, forget: Callable[[SimulatedReplica, int], None]) -> None:
     """Complete a request, have the group forget it, write from another client, then deliver a duplicate."""
     leader = scene.elect()
     session = scene.propose(OpenSession(CLIENT_ID), leader)
@@ -430,7 +432,7 @@ def copy_comes_after_the_session(scene: Scene) -> None:
 def copy_comes_below_the_floor(scene: Scene) -> None:
     """A duplicate request arrives after the client's next request acknowledged its response."""
 
-    def finish(leader: Machine, session: int) -> None:
+    def finish(leader: SimulatedReplica, session: int) -> None:
         scene.run_for(SOON_SECONDS, scene.write(b"next", leader, session, 2))
 
     _deliver_duplicate(scene, finish)

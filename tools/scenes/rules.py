@@ -5,7 +5,7 @@ from madkv.raft.messages import Append, AppendReply, PreVote
 from madkv.state.operations import OpenSession
 from tools.scenes.raft import two_entries_at_one_index
 from tools.scenes.scene import CLIENT_ID, ELECTION_SECONDS_MAX, SOON_SECONDS, Scene, core_of, with_settings
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 
 
 def client_is_served(scene: Scene) -> None:
@@ -97,7 +97,7 @@ def follower_hears_nothing(scene: Scene) -> None:
     assert core_of(leader).term == term, "a healthy leader was deposed, and clients make no progress during elections"
 
 
-def change_voters(scene: Scene, leader: Machine, *voters: Machine, at_once: bool = False) -> bool:
+def change_voters(scene: Scene, leader: SimulatedReplica, *voters: SimulatedReplica, at_once: bool = False) -> bool:
     """Ask the leader to change the voters, making all other replicas learners. Return whether it accepted.
 
     `at_once` proposes the change to Raft's core, so that only the rules of the dissertation can refuse it.
@@ -118,12 +118,12 @@ def change_voters(scene: Scene, leader: Machine, *voters: Machine, at_once: bool
     return is_accepted
 
 
-def _replicate_only_to(scene: Scene, follower: Machine) -> None:
+def _replicate_only_to(scene: Scene, follower: SimulatedReplica) -> None:
     """Keep new entries from all other followers. They still reply to heartbeats."""
     scene.network.holds = lambda message: isinstance(message, Append) and message.to != follower.member
 
 
-def _continue_without(scene: Scene, leader: Machine, follower: Machine) -> None:
+def _continue_without(scene: Scene, leader: SimulatedReplica, follower: SimulatedReplica) -> None:
     """Write to a leader that reaches only one follower. Both then lose power, and the others elect a leader."""
     others = [machine for machine in scene.machines if machine not in (leader, follower)]
     scene.cut(leader, *others)
@@ -134,7 +134,7 @@ def _continue_without(scene: Scene, leader: Machine, follower: Machine) -> None:
     scene.run_for(SOON_SECONDS, scene.read(scene.elect(others)))
 
 
-def _reach_one_of_four(scene: Scene) -> tuple[Machine, Machine, list[Machine]]:
+def _reach_one_of_four(scene: Scene) -> tuple[SimulatedReplica, SimulatedReplica, list[SimulatedReplica]]:
     """Let the leader's entries reach only one follower. Return the leader, the follower and the rest."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))

@@ -21,7 +21,7 @@ from madkv.wire.transactions import encode_number
 from madkv.wire.writes import DELETE, EXPIRE, PUT
 from tools.sim.direct_client import DirectClient
 from tools.sim.expiry import sleep
-from tools.sim.group import Group, Machine
+from tools.sim.group import Group, SimulatedReplica
 
 EXHAUSTED, FULL, LOW, AMPLE = 0, RESERVE_BYTES_MIN // 2, RESERVE_BYTES_MIN * 3 // 2, 2 * AMPLE_BYTES
 """Amounts of free space."""
@@ -86,13 +86,13 @@ class OutOfSpaceWorkload:
         self._heal()
         await self._leave_full([])
 
-    def _set(self, machine: Machine, free_bytes: int) -> None:
+    def _set(self, machine: SimulatedReplica, free_bytes: int) -> None:
         self._world.note("disk space changed", lambda: f"{machine}: {free_bytes:,} bytes free")
         was_simulated, machine.disk_image.free_bytes = machine.disk_image.free_bytes is not None, free_bytes
         if machine.replica is not None and not was_simulated:
             machine.replica.space.check()
 
-    async def _leave_full(self, full: Sequence[Machine]) -> None:
+    async def _leave_full(self, full: Sequence[SimulatedReplica]) -> None:
         for machine in self._group.machines:
             self._set(machine, FULL if machine in full else AMPLE)
         await sleep(self._world, 2 * REPORT_SECONDS_MAX)

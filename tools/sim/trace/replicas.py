@@ -17,7 +17,7 @@ from madkv.raft.messages import (
     Vote,
     VoteReply,
 )
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 from tools.sim.trace.describe import entry_text, shown, span
 from tools.sim.trace.events import Event, Kind, Lane, LogEntry, State, Trace
 from tools.sim.trace.rules import commit_violation, compaction_violation
@@ -32,7 +32,12 @@ class ReplicaRecorder:
     """Records the replica on one machine, across restarts."""
 
     def __init__(
-        self, trace: Trace, machines: Sequence[Machine], machine: Machine, lane: Lane, name: Callable[[Member], str]
+        self,
+        trace: Trace,
+        machines: Sequence[SimulatedReplica],
+        machine: SimulatedReplica,
+        lane: Lane,
+        name: Callable[[Member], str],
     ) -> None:
         self._trace = trace
         self._machines = machines

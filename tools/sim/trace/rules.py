@@ -6,11 +6,11 @@ The observed code may be mutated, so the checks trust none of its state except t
 from collections.abc import Sequence
 
 from madkv.raft.core import RaftCore
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 from tools.sim.rules.disks import is_on_disk
 
 
-def commit_violation(machines: Sequence[Machine], core: RaftCore, index: int) -> str:
+def commit_violation(machines: Sequence[SimulatedReplica], core: RaftCore, index: int) -> str:
     """Return the rule that a leader breaks by committing an entry, or ""."""
     voters = core.configuration.voters
     term = core.log.term_of(index)
@@ -29,7 +29,7 @@ def commit_violation(machines: Sequence[Machine], core: RaftCore, index: int) ->
     return ""
 
 
-def compaction_violation(machine: Machine) -> str:
+def compaction_violation(machine: SimulatedReplica) -> str:
     """Return the rule that a replica breaks by compacting its log, or ""."""
     meta = machine.disk_image.meta
     if meta is None or meta.snapshot_index <= meta.applied_index:

@@ -11,7 +11,7 @@ import attrs
 from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.leadership import Leadership
-from tools.sim.group import Machine
+from tools.sim.group import SimulatedReplica
 from tools.sim.trace.describe import NameOf, count, span
 
 
@@ -27,7 +27,7 @@ class Wait:
     """Whether the wait is routine and normally takes milliseconds. If so, it is reported only when it persists."""
 
 
-def waits_of(core: RaftCore, machines: Sequence[Machine], name: NameOf) -> Iterator[Wait]:
+def waits_of(core: RaftCore, machines: Sequence[SimulatedReplica], name: NameOf) -> Iterator[Wait]:
     """Yield everything that this replica is currently blocked on."""
     yield from _for_disk(core, name)
     if core.leading is not None:
@@ -82,7 +82,7 @@ def _to_commit(core: RaftCore, name: NameOf) -> Iterator[Wait]:
 
 
 def _to_tell_followers(
-    core: RaftCore, leading: Leadership, machines: Sequence[Machine], name: NameOf
+    core: RaftCore, leading: Leadership, machines: Sequence[SimulatedReplica], name: NameOf
 ) -> Iterator[Wait]:
     """Yield a wait for each responsive follower that may not commit yet, because its entries may be a former leader's.
 
