@@ -24,7 +24,7 @@ from tests.processes import ROOT, Process
 if sys.platform == "linux":  # trial cannot skip a module while it imports it.
     from twisted.internet.epollreactor import EPollReactor
 
-    from madkv.node import epoll as daemon_reactor
+    from madkv.runtime import epoll as daemon_reactor
     from madkv.runtime.epoll import DaemonReactor
 else:
     skip = "epoll requires Linux"
