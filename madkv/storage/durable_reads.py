@@ -4,9 +4,10 @@ An LMDB reader sees the state either before or after a commit. Both are correct,
 newer, provided that a commit deletes nothing that the reactor thread may read before `written`. Compacted entries are
 therefore deleted by later commits, and so are the tables that a snapshot has replaced.
 
-Reader slots: applying an entry cannot fail for lack of one, so the replica's own reader always has a slot. While that
-reader is closed, py-lmdb keeps the slot as a spare transaction. Each step of a view needs a further slot, and gets Busy
-if there is none. The methods that run on other threads read within a write transaction, which needs no slot.
+A node has 126 reader slots, which programs such as `mdb_stat` share. Applying an entry cannot fail for lack of one, so
+the replica's own reader always has a slot. While that reader is closed, py-lmdb keeps the slot as a spare transaction.
+Each step of a view needs a further slot, and gets Busy if there is none. The methods that run on other threads read
+within a write transaction, which needs no slot.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence

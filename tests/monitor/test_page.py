@@ -1,6 +1,7 @@
 """The status page in a real browser, if one is installed: failures show up, data is escaped, and no errors occur.
 
-`MADKV_PICTURES=DIR` saves screenshots there: light and dark, wide and narrow.
+`MADKV_PICTURES=DIR` saves screenshots there: light and dark, wide and narrow. Review them after changing the page.
+`docs/status.png` is one, 1,200 pixels wide, of three machines with two partitions.
 """
 
 import json

@@ -1,6 +1,7 @@
 """Prepared scenarios. Each script drives the replicas to just before a decisive moment, and the user takes over.
 
 A script performs only steps that the page offers, so its result is an ordinary session, which can be rewound and saved.
+Each scenario also needs its final state in `tests/simulation/test_lab_page.py`.
 """
 
 import re

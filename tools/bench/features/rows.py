@@ -1,4 +1,7 @@
-"""The rows of the table: each workload with its interfaces, sizes and stores."""
+"""The rows of the table: each workload with its interfaces, sizes and stores.
+
+To add a feature, write its workload in `workloads.py`, and its row here.
+"""
 
 from typing import NamedTuple
 
