@@ -7,15 +7,7 @@ import attrs
 
 from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
 from madkv.raft.core import RaftCore
-from madkv.raft.messages import (
-    DamageReport,
-    Heartbeat,
-    HeartbeatReply,
-    Message,
-    SnapshotReply,
-    SpaceReport,
-    TimeoutNow,
-)
+from madkv.raft.messages import DamageReport, Heartbeat, HeartbeatReply, Message, SnapshotReply, SpaceReport, TimeoutNow
 from madkv.replica.apply_lag import ApplyLag
 from madkv.replica.cycles import Cycles
 from madkv.replica.damage import Damage

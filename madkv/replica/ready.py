@@ -8,9 +8,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from madkv.raft.core import Persist, RaftCore
-from madkv.raft.messages import (
-    Message,
-)
+from madkv.raft.messages import Message
 from madkv.replica.applier import Applier
 from madkv.replica.broadcast_timer import BroadcastTimer
 from madkv.replica.cycles import READ_CYCLE, Cycles

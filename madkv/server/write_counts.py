@@ -8,19 +8,8 @@ from madkv.server.handlers import Handlers
 from madkv.server.permissions import shown_range
 from madkv.server.write_request import WriteRequest
 from madkv.state.operations import Outcome
-from madkv.wire.transactions import (
-    decode_deleted,
-    decode_range_delete,
-)
-from madkv.wire.writes import (
-    DELETE_RANGE,
-    GRANT,
-    KEY,
-    KINDS,
-    RENEW,
-    Writes,
-    kind_of,
-)
+from madkv.wire.transactions import decode_deleted, decode_range_delete
+from madkv.wire.writes import DELETE_RANGE, GRANT, KEY, KINDS, RENEW, Writes, kind_of
 
 
 class WriteCounts(Handlers):

@@ -9,9 +9,7 @@ from madkv.server.handlers import Handlers
 from madkv.server.permissions import Refusal
 from madkv.server.write_request import WriteRequest, WritesEncoder
 from madkv.wire.outcomes import ASK_AGAIN
-from madkv.wire.writes import (
-    Writes,
-)
+from madkv.wire.writes import Writes
 
 
 class WriteRefusals(Handlers):

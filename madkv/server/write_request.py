@@ -6,9 +6,7 @@ import attrs
 
 from madkv.server.slow_calls import Detours
 from madkv.state.operations import Outcome
-from madkv.wire.writes import (
-    Writes,
-)
+from madkv.wire.writes import Writes
 
 WritesEncoder = Callable[[bytes, list[Outcome]], bytes]
 """A function that encodes the response to writes, given their tag and outcomes."""

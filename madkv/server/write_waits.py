@@ -17,12 +17,7 @@ from madkv.server.write_request import NO_TURNS, WriteRequest
 from madkv.state.operations import Outcome
 from madkv.wire.outcomes import ASK_AGAIN, answer_writes
 from madkv.wire.turns import Footprint, condensed
-from madkv.wire.writes import (
-    COMMIT,
-    PREPARE,
-    Writes,
-    sequence_of,
-)
+from madkv.wire.writes import COMMIT, PREPARE, Writes, sequence_of
 
 
 class WriteWaits(Handlers):

@@ -4,7 +4,7 @@ import copy
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -31,7 +31,7 @@ from madkv.storage.directory.directory import Identity
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire.registration import JoinRequest
 from tools.sim.fake_storage import FakeDisk, FakeStorage
-from tools.sim.reactor import Internet, ProcessExited, Reactor
+from tools.sim.reactor import Internet, Reactor
 from tools.sim.world import LocalClock, World
 
 PORT = 3777
@@ -117,7 +117,13 @@ class SimulatedMachine:
             self._wire(node)
         reactor = self.reactor  # The first node may end the process.
         for node in nodes:
-            reactor.run(node.startService)
+            reactor.run(self._start, node)
+
+    def _start(self, node: Any) -> None:
+        try:
+            node.startService()
+        except Rejected as error:
+            self.fail(error)
 
     def _wire(self, node: Any) -> None:
         directory = self.directories[node.setup.partition]
@@ -156,10 +162,6 @@ class SimulatedMachine:
 
     def leave(self, why: str) -> None:
         self.store.world.later(0, self.fail, Rejected(why))
-
-    def refuse(self, why: str) -> NoReturn:
-        self.fail(Rejected(why))
-        raise ProcessExited
 
     @property
     def hosts(self) -> list[Any]:

@@ -99,10 +99,11 @@ def test_cluster_problems_are_reported() -> None:
 def test_a_response_error_is_reported_once_for_all_nodes() -> None:
     leads = status("leader", 1, 0, 1, 1)
     seen = StatusMap()
-    for node, said in ((NodeId(None, 0), leads), (S00, leads), (S01, ""), (S02, "its certificate has expired")):
+    expired = NoStatus("its certificate has expired")
+    for node, said in ((NodeId(None, 0), leads), (S00, leads), (S01, NoStatus()), (S02, expired)):
         seen.add(node, said)
     assert health.ailments(seen, TWO) == ["s0.1 does not answer", "s0.2: its certificate has expired"]
-    seen.add(S01, "its certificate has expired")
+    seen.add(S01, expired)
     assert health.ailments(seen, TWO) == ["s0.1, s0.2: its certificate has expired"]
     for node in (S01, S02):
         seen.add(node, status("follower", 1, 0, 1, 1))
@@ -156,7 +157,9 @@ def test_servers_at_each_others_addresses_are_reported(
     found = {address: (leads if name == "s0.0" else status("follower", 1, 0, 1, 1)) | {"node": name}
              for address, name in answering.items()}  # fmt: skip
     found["h:1"] = leads | {"node": "m", "nodes": slots}
-    monkeypatch.setattr(survey, "ask_statuses", lambda addresses, files: [found.get(_bare(a), "") for a in addresses])
+    monkeypatch.setattr(
+        survey, "ask_statuses", lambda addresses, files: [found.get(_bare(a), NoStatus()) for a in addresses]
+    )
     monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
     pages = [survey.Survey().poll_from(name, found[address], ["h:1"], []) for address, name in answering.items()]
     for looked in (survey.survey_cluster("h:1"), *pages):
@@ -227,7 +230,7 @@ def test_a_node_that_cannot_reach_itself_is_shown_on_its_page(monkeypatch: pytes
     leads = status("leader", 1, 0, 1, 1)
     slots = {name: {"disk": "d", "state": "registered", "address": a} for name, a in (("m", ""), ("s0", "a:1"))}
     said: dict[str, Status] = {"h:1": leads | {"node": "m", "nodes": slots}}
-    monkeypatch.setattr(survey, "ask_statuses", lambda addresses, files: [said.get(a, "") for a in addresses])
+    monkeypatch.setattr(survey, "ask_statuses", lambda addresses, files: [said.get(a, NoStatus()) for a in addresses])
     monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
     assert survey.survey_cluster("h:1").ailments[0] == "s0 does not answer"
     assert survey.Survey().poll_from("s0.0", leads, ["h:1"], []).ailments == []

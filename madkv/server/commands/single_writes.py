@@ -11,25 +11,9 @@ from madkv.state.operations import Outcome
 from madkv.wire import codec
 from madkv.wire.boxes import Box, join_blob
 from madkv.wire.codec import take_blob, take_bytes, take_integer, take_session
-from madkv.wire.transactions import (
-    Change,
-    ReadSet,
-    decode_verdict,
-    encode_expiring,
-    encode_number,
-    encode_transaction,
-)
+from madkv.wire.transactions import Change, ReadSet, decode_verdict, encode_expiring, encode_number, encode_transaction
 from madkv.wire.versions import NEXT, numbered_key
-from madkv.wire.writes import (
-    ADD,
-    BASIC_KINDS,
-    COMMANDS,
-    DELETE,
-    EXPIRE,
-    PUT_FOR,
-    TRANSACT,
-    single,
-)
+from madkv.wire.writes import ADD, BASIC_KINDS, COMMANDS, DELETE, EXPIRE, PUT_FOR, TRANSACT, single
 
 
 class SingleWrites:
