@@ -155,7 +155,7 @@ def entry_points() -> list[tuple[str, str]]:
     return sorted(found)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_commands_import_only_their_declared_packages() -> None:
     found = [
         f"not in the set `{package_set}`: {chain}"

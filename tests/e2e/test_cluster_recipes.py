@@ -16,7 +16,6 @@ OPERATE = [sys.executable, "-m", "tools.recipes.operate"]
 SECONDS_MAX = 120
 
 
-@pytest.mark.gate
 def test_two_concurrent_starts_create_one_cluster(tmp_path: Path) -> None:
     """The second start waits, then finds the cluster. Both track all its processes, and nothing is leaked."""
     root = tmp_path / "cluster"

@@ -100,7 +100,6 @@ def move_while_clients_work(cluster: Cluster, name: str) -> None:
     assert move([f"{name}={cluster.shape.address(node)}"], cluster.address) == 0
 
 
-@pytest.mark.gate
 def test_nodes_move_to_new_addresses_without_losing_writes(tmp_path: Path) -> None:
     with FirstArguments.local(tmp_path, partitions=1, rf=3, managers=3) as cluster:
         cluster.first = cluster.shape

@@ -83,7 +83,6 @@ def test_one_key_is_revoked_and_the_others_keep_working(store: StoreProcess, roo
         assert_shut_out(store.address, directory, "this key of program fleet was revoked")
 
 
-@pytest.mark.gate
 def test_a_deleted_row_revives_no_key_and_no_invitation(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     old, unused = enrol(root, tmp_path / "old", "preview", "--write=web/"), invitation(root, "preview")
     for name in ("preview", "kept"):

@@ -88,7 +88,6 @@ def file(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return file
 
 
-@pytest.mark.gate
 def test_a_backup_is_restored_into_another_tls_cluster(cluster: Cluster, file: Path, tmp_path: Path) -> None:
     done = madkv(cluster, "restore", str(file))
     assert done.returncode == 2 and "the cluster is not empty" in done.stderr

@@ -60,7 +60,7 @@ def test_a_batch_that_has_timed_out_is_dropped_from_its_transaction(backend, sto
         assert second.pipeline([["sadd", "s", "third"], ["smembers", "s"]]) == [1, [b"third"]]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_pipeline_of_slow_scripts_is_split_so_that_it_does_not_time_out(gateway, call):
     """In one transaction, no other client could see the counter before the last script."""
     slow = request("eval", "redis.call('incr', KEYS[1]) for i = 1, 2e6 do end", 1, "n")

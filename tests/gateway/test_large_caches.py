@@ -44,7 +44,7 @@ def test_commands_that_use_no_value_work_on_many_large_ones(call, run):
     use_keys_without_values(call, run)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_they_also_work_across_partitions_on_disk(tmp_path):
     with (
         StoreProcess(tmp_path / "store", "--splits", "web/page:150") as store,

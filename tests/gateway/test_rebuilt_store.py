@@ -54,7 +54,6 @@ async def test_a_restart_is_due_only_when_a_new_store_has_pairs_and_no_restore(t
         await store.close()
 
 
-@pytest.mark.gate
 def test_healthz_fails_after_a_restore_into_other_partitions(tmp_path):
     with StoreProcess(tmp_path / "old") as old:
         address = old.address

@@ -59,7 +59,6 @@ class Caller(Thread):
         self.history.append(Operation(self.number, kind, key, None if count % 2 else value, began, ended, result))
 
 
-@pytest.mark.gate
 def test_machines_restart_with_and_without_their_disks(tmp_path: Path) -> None:
     with ExitStack() as stack:
 

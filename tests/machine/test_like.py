@@ -93,7 +93,7 @@ def test_invalid_options_are_refused(words: list[str], message: str) -> None:
         request_of(StartOptions.of(cli._parser().parse_args(["start", "--like", "b", *words])), None)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_store_is_created_like_a_backup_and_restarts_without_it(tmp_path: Path) -> None:
     # These keys sort before the marker of a restore, which therefore lands in the last partition.
     keys = [number.to_bytes(4, "big") for number in range(100)]

@@ -144,7 +144,7 @@ def test_a_failed_child_process_is_reported_in_a_single_line(tmp_path: Path) -> 
     assert "data.mdb" in line
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_the_status_page_and_certificate_reloads_cover_the_child_processes(tmp_path: Path) -> None:
     address = address_with_room()
     host, port = parse_address(address)

@@ -52,7 +52,6 @@ def test_a_machine_that_waits_for_its_peers_is_alive_and_says_how_to_scale_up(tm
             assert get(f"http://{http}", "/metrics")[0] == 200
 
 
-@pytest.mark.gate
 def test_expired_certificates_fail_readiness_until_their_files_are_renewed(tmp_path):
     certificates, flag = Certificates(tmp_path), tmp_path / "later"
     directory, address, http, gateway_http = certificates.directory, free_address(), free_address(), free_address()

@@ -144,7 +144,7 @@ def test_four_machines_get_the_partitions_and_copies_after_confirmation(tmp_path
         assert verify(tmp_path / "again").copies == 3
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_an_operator_restores_from_stdin_with_tls(tmp_path: Path) -> None:
     backup = write_backup(tmp_path / "backup", [b"", b"w"])
     with StoreProcess(tmp_path / "store", "--secure"):

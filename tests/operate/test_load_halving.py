@@ -92,7 +92,7 @@ def test_no_proposal_is_between_two_keys_with_leases_even_if_they_are_idle(addre
             assert propose_by_load(AdminClient(address), 0, percentiles) == (b"z", 0.25)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_proposal_belongs_to_its_partition_even_if_that_has_several_ranges(tmp_path: Path) -> None:
     with patient_queries(), StoreProcess(tmp_path, "--partitions", "2") as process:
         admin = AdminClient(process.address)

@@ -83,7 +83,6 @@ def store(tmp_path):
         yield Store(tmp_path, stack)
 
 
-@pytest.mark.gate
 def test_an_outvoted_copy_is_rebuilt_before_the_removal(store):
     store.spoil(change_value)
     assert "wait for the rebuild" in madkv_refusal(1, *store.removal)

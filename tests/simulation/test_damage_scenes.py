@@ -152,7 +152,6 @@ def test_a_damaged_leader_does_not_hand_over_to_a_damaged_follower(store: Damage
     assert not store.replica("s0", 0).replica.hand_over(Reason.SHUTDOWN)  # Even an attempt would pause the writes.
 
 
-@pytest.mark.gate
 def test_balancing_waits_for_a_snapshot(store: DamagedStore) -> None:
     store.site.tuning = attrs.evolve(TUNINGS[1], chunk_bytes=1)
     store.begin(4, partitions=2, splits=(b"m",))
