@@ -99,7 +99,12 @@ class PartitionMap:
         return ranges
 
     def encode(self) -> bytes:
-        """Encode the epoch, cluster id and ranges, followed by each partition's addresses as text."""
+        """Encode the map for GetMap. Numbers are big-endian, and have 2 bytes, except the epoch's 8.
+
+        The header has the epoch, the lengths of the cluster id and of the lists of ranges and partitions, and that id.
+        Each range has its owner, the length of its first key, and that key. Each partition then has a length, and that
+        much text: HOST:PORT of its replicas, in the order of their numbers, separated by commas.
+        """
         cluster = self.cluster.encode()
         parts = [_HEAD.pack(self.epoch, len(cluster), len(self.starts), len(self.replicas)), cluster]
         for start, owner in zip(self.starts, self.owners, strict=True):
