@@ -6,7 +6,7 @@ lost, redeeming is idempotent: the file records the hash of the redeemer's publi
 then refused, that machine releases the invitation for reuse.
 
 An empty file beside it marks an invitation whose program still needs its row, because the managers were unavailable.
-It is not a JSON field, because 0.11.0 rejects unknown fields, and a rollback is possible.
+It is not a JSON field, because 0.12.0 rejects unknown fields, and a rollback is possible.
 """
 
 import json

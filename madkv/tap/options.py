@@ -114,6 +114,8 @@ class NodeOptions(DaemonOptions):
 
     def backer(self) -> Path:
         """Return the data directory as an absolute path."""
+        if not self["backer"]:  # most likely an unset variable
+            raise usage.UsageError("--backer is empty: write . for the current directory")
         if not os.path.isabs(self["backer"]) and twistd_options(self).get("rundir", ".") != ".":
             raise usage.UsageError("--backer must be an absolute path with twistd's --rundir")
         return _absolute_path("backer", self["backer"])

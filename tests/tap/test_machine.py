@@ -10,9 +10,11 @@ from contextlib import suppress
 
 import psutil
 import pytest
+from twisted.python.usage import UsageError
 
 from madkv import BlockingClient
 from madkv.system.ports import free_ports
+from madkv.tap import server
 from tests.processes import COMMAND_SECONDS_MAX, TWISTD, StoreProcess, free_port_range, madkv
 from tests.waiting import wait_until
 
@@ -81,6 +83,12 @@ def test_a_refusal_reaches_the_launcher(twistd, address, tmp_path):
             (line,) = done.stderr.splitlines()
             assert done.returncode == 1 and line.startswith("madkv-s") and why in line
     assert sorted(os.listdir(tmp_path)) == ["full", "twistd.log"]
+
+
+@pytest.mark.parametrize("option", ["--backer", "--tls-ca"])
+def test_an_empty_path_is_refused(option):
+    with pytest.raises(UsageError, match=f"{option}.* empty"):
+        server.Options().parseOptions([f"{option}="])
 
 
 def test_the_help_and_the_usage_errors_are_those_of_madkv_start(twistd):
