@@ -15,7 +15,8 @@ from pathlib import Path
 
 EXIT_POLL_SECONDS = 0.01
 PROC = Path("/proc")
-_NODE = re.compile(r"([ \0])madkv-(?:manager|server)\1(?:.*\1)?--backer\1(.+?)(?:\1--.*)?$", re.DOTALL)
+_NODE = re.compile(r"\0madkv-(?:manager|server)\0(?:.*\0)?--backer\0([^\0]+)", re.DOTALL)
+_NODE_IN_PS = re.compile(r" madkv-(?:manager|server) (?:.* )?--backer (.+?)(?: --.*)?$", re.DOTALL)
 _TWISTD = re.compile(r"twistd|madkv-(?:manager|server)")
 _PID_FILE = re.compile(r"\0--pi[dfile]*[=\0]([^\0]*)")  # twistd accepts abbreviated options
 
@@ -99,8 +100,9 @@ def _wait(processes: Sequence[AnyProcess], seconds: float) -> list[AnyProcess]:
 
 def _directory(pid: int, line: str) -> str:
     """Return the real path of a node process's directory; empty if the process is not a node."""
-    match = _NODE.search(line) if "--backer" in line else None
-    return os.path.realpath(match[2]) if match and _sees(pid, os.path.dirname(match[2])) else ""
+    pattern = _NODE if "\0" in line else _NODE_IN_PS  # The spaces in a shell's script do not separate arguments.
+    match = pattern.search(line) if "--backer" in line else None
+    return os.path.realpath(match[1]) if match and _sees(pid, os.path.dirname(match[1])) else ""
 
 
 def _sees(pid: int, path: str) -> bool:
