@@ -81,7 +81,7 @@ def test_the_simulator_accepts_append_unless_it_prepends(tmp_path):
     copy = patched(tmp_path, "append")
     assert int(python(copy, "-c", GROUP_SEEDS)) > 0
     executor = copy / "madkv/state/executor.py"
-    old = '(self._pairs.get(key) or b"")'
+    old = '(self.pairs.get(key) or b"")'
     executor.write_text(executor.read_text().replace(f"{old} + suffix", f"suffix + {old}"))
     assert "the history is" in python(copy, "-c", GROUP_SEEDS, status=1)
 
