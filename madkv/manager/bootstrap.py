@@ -30,11 +30,12 @@ from madkv.errors import Busy, Interrupted, InvalidArgument, MadKVError, NotLead
 from madkv.manager.cluster_state import cluster_id
 from madkv.model.advice import first_start
 from madkv.model.settings import Settings, check_ports
-from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
+from madkv.raft.configuration import Configuration, Member
 from madkv.rpc.client import CONNECTION_ERRORS
 from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+from madkv.wire.registration import check_disk
 
 POLL_SECONDS = 0.2
 """The delay between a response or failure and the next request to the same peer."""
@@ -60,9 +61,7 @@ class IntroduceRequest:
     @classmethod
     def read(cls, box: Box) -> "IntroduceRequest":
         """Decode the arguments. Raises InvalidArgument."""
-        disk = codec.take_bytes(box, b"disk")
-        if len(disk) != DISK_ID_BYTES:
-            raise InvalidArgument(f"a disk id has {DISK_ID_BYTES} bytes; this one has {len(disk)}")
+        disk = check_disk(codec.take_bytes(box, b"disk"))
         try:
             settings = Settings.decode(codec.take_blob(box, b"settings"))
         except ValueError as error:

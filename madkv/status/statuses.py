@@ -58,6 +58,12 @@ def leader_of(statuses: Statuses) -> NodeId | None:
     return max(leaders)[1] if leaders else None
 
 
+def leader_status(group: Statuses) -> Status:
+    """Return the status of a group's leader; empty if there is none."""
+    leader = leader_of(group)
+    return (group[leader] if leader else None) or {}
+
+
 def known_leader(node: NodeId, statuses: Statuses) -> NodeId | None:
     """Return the group's leader according to this node."""
     leader = (statuses[node] or {}).get("leader")
@@ -80,8 +86,7 @@ def node_at(statuses: Statuses, node: NodeId) -> NodeId:
 
 def lag_of(status: Status, group: Statuses) -> int | None:
     """Return how many entries a node is behind the leader of its group; None without a leader."""
-    leader = leader_of(group)
-    committed = ((group[leader] if leader else None) or {}).get("commit")
+    committed = leader_status(group).get("commit")
     return None if committed is None or "applied" not in status else max(0, committed - status["applied"])
 
 
@@ -102,9 +107,7 @@ def slow_nodes(statuses: Statuses) -> Collection[NodeId]:
 
 def leading_manager(statuses: Statuses) -> Status:
     """Return the status of the managers' leader; empty if there is none."""
-    managers = group_of(statuses, "m")
-    leader = leader_of(managers)
-    return (managers[leader] if leader else None) or {}
+    return leader_status(group_of(statuses, "m"))
 
 
 def slots_of(statuses: Statuses) -> dict[str, SlotStatus]:
@@ -155,7 +158,7 @@ def levels_of(statuses: Statuses) -> dict[str, int]:
 
 def expiring_keys(statuses: Statuses) -> dict[str, tuple[int, int]]:
     """Return the number of keys with a TTL and its limit, for each partition that has such keys."""
-    groups = {group: furthest_of(statuses, group) for group in dict.fromkeys(node.group for node in statuses)}
+    groups = {group: furthest_of(statuses, group) for group in groups_of(statuses)}
     return {
         group: (status["expiring_keys"], status["expiring_keys_max"])
         for group, status in groups.items()

@@ -4,14 +4,13 @@ from madkv.model.node_id import NodeId
 from madkv.model.status import Transfer
 from madkv.model.wording import size
 from madkv.status.machines import is_partitioned
-from madkv.status.statuses import Statuses, group_of, leader_of
+from madkv.status.statuses import Statuses, group_of, leader_status
 from madkv.tls import span
 
 
 def transfer_to(node: NodeId, statuses: Statuses) -> Transfer | None:
     """Return the progress of the snapshot that a node is receiving, if its leader reports one."""
-    leader = leader_of(group_of(statuses, node.group))
-    status = (statuses[leader] if leader else None) or {}
+    status = leader_status(group_of(statuses, node.group))
     return status.get("transfers", {}).get(str(node.place[1]))
 
 

@@ -28,7 +28,7 @@ from madkv.operate.admin_client import AdminClient
 from madkv.pki import authority
 from madkv.status.query import ask_map, ask_statuses
 from madkv.status.quorum import can_vote
-from madkv.status.statuses import Statuses, leader_of
+from madkv.status.statuses import Statuses, group_of, leader_of, leader_status
 from madkv.storage.directory.directory import make_directory, wait_until_unused, write_durably
 from madkv.storage.directory.mount_points import names_in, remove_directory
 from madkv.system.ports import free_ports
@@ -335,9 +335,7 @@ class Cluster(Launcher[NodeId]):
         def poll_once() -> bool:
             for group in {node.group for node in waiting}:
                 statuses = self.statuses(self.shape.nodes(group))
-                leader = leader_of(statuses)
-                theirs = None if leader is None else statuses[leader]
-                if theirs is not None:
+                if theirs := leader_status(statuses):
                     target = targets.setdefault(group, theirs["commit"])
                     done = {node for node in self.shape.nodes(group) if has_caught_up(statuses, node, theirs, target)}
                     waiting.difference_update(done)
@@ -348,7 +346,7 @@ class Cluster(Launcher[NodeId]):
     def _each_group_serves(self) -> bool:
         statuses = self.statuses(self._processes)
         for group in self.shape.groups:
-            leader = leader_of({node: status for node, status in statuses.items() if node.group == group})
+            leader = leader_of(group_of(statuses, group))
             if leader is None or (leader.partition is not None and not (statuses[leader] or {}).get("epoch")):
                 return False
         return True

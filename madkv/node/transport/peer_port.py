@@ -38,7 +38,7 @@ from madkv.model.addresses import Address, show_address
 from madkv.model.advice import REJOIN
 from madkv.node.transport.peer_link import advertised_in
 from madkv.node.transport.peers import PeerLinks
-from madkv.raft.configuration import DISK_ID_BYTES, Member
+from madkv.raft.configuration import Member
 from madkv.rpc.log_throttle import DeduplicatedLog, ThrottledLog
 from madkv.rpc.protocol import BoxProtocol, Priority
 from madkv.tls import check_claim
@@ -46,6 +46,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, field, join_blob
 from madkv.wire.codec import take_bytes, take_integer, take_ports
 from madkv.wire.peer import decode
+from madkv.wire.registration import check_disk
 
 SENDING_SECONDS = 0.1
 """While a message takes longer than this to arrive, the replica is told of its progress at this interval."""
@@ -195,9 +196,7 @@ class PeerProtocol(BoxProtocol):
             if links is None or links.is_stopped:
                 raise Busy("it is starting" if links is None else "it is shutting down")
             replica, port = _check_hello(links, box, self.certified, host)
-            disk = take_bytes(box, b"disk")
-            if len(disk) != DISK_ID_BYTES:
-                raise InvalidArgument(f"a disk id has {DISK_ID_BYTES} bytes; this one has {len(disk)}")
+            disk = check_disk(take_bytes(box, b"disk"))
             rival = links.rival_fields(Member(replica, disk), box)
         except MadKVError as error:
             if not isinstance(error, Busy):
