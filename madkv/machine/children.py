@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import attrs
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
@@ -60,35 +61,26 @@ def spawn(process: Process, pipe: Pipe, node: str, log_options: Sequence[str]) -
     return child
 
 
+@attrs.define(eq=False, slots=False)
 class Child(Pipe):
     """The parent's end of the pipe to one child."""
 
-    handle: subprocess.Popen[bytes]
+    _process: Process
+    _start: Start
+    _poll: Callable[[], Poll]
+    """Returns the next poll."""
+    _former_seen: Callable[[str, str], object]
+    """Receives each item of `Report.former_seen`."""
+    _dropped: Callable[[int], object]
+    """As for ClusteredServer."""
+    _refuses: Callable[[int, str], bool]
+    """If the child fails, receives the partition and the reason. Returns whether the machine can go on without it."""
 
-    def __init__(
-        self,
-        process: Process,
-        start: Start,
-        poll: Callable[[], Poll],
-        *,
-        former_seen: Callable[[str, str], object],
-        dropped: Callable[[int], object],
-        refuses: Callable[[int, str], bool],
-    ) -> None:
-        """`poll` returns the next poll, and `former_seen` receives each item of `Report.former_seen`.
-
-        `dropped` is as for ClusteredServer. If the child fails, `refuses` receives the partition and the reason, and
-        returns whether the machine can go on without it.
-        """
-        self._dropped, self._refuses = dropped, refuses
+    def __attrs_post_init__(self) -> None:
         self._is_released = False
-        self.setup = start.setup
+        self.setup = self._start.setup
         self.report = Report([STARTING], [])
         """The last report."""
-        self._process = process
-        self._start = start
-        self._poll = poll
-        self._former_seen = former_seen
         self._polled_at: float | None = None  # when the unanswered poll was sent, unless it is the first
         self._next_poll: IDelayedCall | None = None
         self._scrapes: list[Deferred[list[Any]]] = []

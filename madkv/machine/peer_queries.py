@@ -106,16 +106,16 @@ class Peers:
         slots = {parse_node(name): slot["address"] for name, slot in status.get("nodes", {}).items()}
         managers = {node.replica or 0: at for node, at in slots.items() if node.partition is None}
         number = status.get("leader")
-        leader = None if number is None else managers.get(number)
+        leader = None
+        if managers and status.get("role") == "leader":
+            leader = address
+        elif number is not None and managers.get(number):
+            leader = parse_address(managers[number])
         return Answer(
             Peer.NODE,
             cluster=status.get("cluster", ""),
             former=tuple(status.get("former", ())),
-            leader=address
-            if managers and status.get("role") == "leader"
-            else parse_address(leader)
-            if leader
-            else None,
+            leader=leader,
             unrecorded=list(managers.values()).count(""),
             machines=len(managers),
             partition_ports=status.get("partition_ports", 0),

@@ -1,9 +1,6 @@
 """The daemons' `--http` option. Without it, a daemon loads none of the HTTP code."""
 
 from importlib.util import find_spec
-from typing import Any
-
-from twisted.application.service import IService
 
 from madkv.errors import InvalidArgument
 from madkv.model.addresses import Address, parse_address
@@ -26,10 +23,3 @@ def parse_http(text: str) -> Address:
     if host == "::" and not is_local(host):  # It stands for all addresses, also on a kernel without IPv6.
         return "0.0.0.0", port
     return address
-
-
-def http_port(node: Any, address: Address) -> IService:
-    """Return the HTTP service for a separate daemon's `madkv.node.node.Node`."""
-    from madkv.monitor.service import MonitorService
-
-    return MonitorService(node, address)

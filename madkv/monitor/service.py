@@ -5,6 +5,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
+import attrs
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred
 from twisted.internet.interfaces import IListeningPort
@@ -39,25 +40,19 @@ SHUTTING_DOWN = Response(TEXT, b"it is shutting down\n", http.SERVICE_UNAVAILABL
 """The response to a request that was waiting when the shutdown began. The stores may have been closed meanwhile."""
 
 
+@attrs.define(eq=False, slots=False)
 class MonitorService(Service):
     """Serves the HTTP routes for a node and any other nodes in the same process or its children."""
 
     log = Logger()
 
-    def __init__(
-        self,
-        process: Any,
-        where: Address | StartingPort,
-        children: ChildNodes | None = None,
-        machine: MachineReadiness | None = None,
-    ) -> None:
-        """`where` is the address to listen on, or the port that a machine has already opened."""
-        self._process = process
-        self._children = children
-        self._machine = machine
-        self._where = where
-        self._port: IListeningPort | None = None
-        self._site: Site | None = None
+    _process: Any
+    _where: Address | StartingPort
+    """The address to listen on, or the port that a machine has already opened."""
+    _children: ChildNodes | None = None
+    _machine: MachineReadiness | None = None
+    _port: IListeningPort | None = attrs.field(init=False, default=None)
+    _site: Site | None = attrs.field(init=False, default=None)
 
     def startService(self) -> None:
         """Start listening. If that fails, the process exits with a one-line message."""

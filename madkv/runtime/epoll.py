@@ -76,9 +76,8 @@ class DaemonReactor(EPollReactor):
         """
         self._may_sleep = False
         """Whether the reactor may be blocked in poll, so that a call from another thread must wake it."""
-        self._backlog: dict[
-            int, int
-        ] = {}  # ready descriptors that the last iteration had no time for, with their ranks
+        self._backlog: dict[int, int] = {}
+        """The ready descriptors that the last iteration had no time for, with their ranks."""
         super().__init__()
 
     def _wakerFactory(self) -> Any:

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 EXIT_POLL_SECONDS = 0.01
@@ -66,10 +67,8 @@ class FoundProcess:
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal, if the node is still running."""
         if self.poll() is None:
-            try:
+            with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
-            except ProcessLookupError:
-                pass
 
 
 AnyProcess = subprocess.Popen[bytes] | FoundProcess

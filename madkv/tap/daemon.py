@@ -10,7 +10,6 @@ from twisted.application.service import Service
 from madkv.levels import NO_OLDER_PEERS_LEVEL
 from madkv.model.addresses import Address, show_address
 from madkv.model.advice import too_old_to_run_beside
-from madkv.monitor.option import http_port
 from madkv.node.node import Node
 from madkv.node.process import START_SECONDS, Process
 from madkv.node.setup import Setup
@@ -120,5 +119,7 @@ def daemon(
         _CrashCheck(process, setup.backer).setServiceParent(process)
     process.host([node], options["tls"])
     if options["http"] is not None:
-        http_port(node, options["http"]).setServiceParent(process)
+        from madkv.monitor.service import MonitorService  # Without --http, none of the HTTP code is loaded.
+
+        MonitorService(node, options["http"]).setServiceParent(process)
     return process

@@ -60,25 +60,14 @@ def add_cluster(parser: argparse.ArgumentParser, root: Path) -> Mapping[str, arg
 
 def add_certificates(parser: argparse.ArgumentParser, directory: Path) -> None:
     """Add the options for new certificates, except those that name the nodes."""
-    for name, kind, default, value, what in (
-        ("dir", _directory, directory, "DIR", "the directory to create for the certificates; default: %(default)s"),
-        (
-            "clients",
-            str,
-            "client",
-            "NAMES",
-            "the clients' names, separated by commas; '' for none; default: %(default)s",
-        ),
-        (
-            "days",
-            _days,
-            None,
-            "N",
-            f"days for which the certificates are valid; default: {PROGRAM_DAYS} for programs, {DAYS} for the others",
-        ),
-        ("ca", _directory, None, "DIR", "a directory whose CA issues the certificates; default: a new CA"),
-    ):
-        parser.add_argument(f"--{name}", type=kind, default=default, metavar=value, help=what)
+    what = "the directory to create for the certificates; default: %(default)s"
+    parser.add_argument("--dir", type=_directory, default=directory, metavar="DIR", help=what)
+    what = "the clients' names, separated by commas; '' for none; default: %(default)s"
+    parser.add_argument("--clients", default="client", metavar="NAMES", help=what)
+    what = f"days for which the certificates are valid; default: {PROGRAM_DAYS} for programs, {DAYS} for the others"
+    parser.add_argument("--days", type=_days, metavar="N", help=what)
+    what = "a directory whose CA issues the certificates; default: a new CA"
+    parser.add_argument("--ca", type=_directory, metavar="DIR", help=what)
 
 
 def add_nodes(parser: argparse.ArgumentParser, server: str) -> None:

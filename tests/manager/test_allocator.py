@@ -286,4 +286,4 @@ def test_three_voters_go_on_alone_if_the_fourth_is_lost_and_the_fifth_removed() 
     cluster = spread_cluster(6, copies=5)
     assert cluster.apply(Remove(cluster.fsm.slots[MANAGERS, 4].disk)) is None
     lost = frozenset({3, 5})
-    assert Allocator(cluster.fsm, Conditions(lost, lost)).wanted() == {0: {0, 1, 2}}
+    assert Allocator(cluster.fsm, Conditions(lost, lost)).wanted == {0: {0, 1, 2}}

@@ -18,6 +18,7 @@ a whole cluster, started elsewhere with its own addresses, could connect to the 
 """
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 
@@ -54,10 +55,8 @@ class AddressCache(dict[str, Address]):
         header, *lines = text.splitlines() or [""]
         for line in lines if header == self._header else ():
             name, _, address = line.partition(" ")
-            try:
+            with suppress(InvalidArgument):
                 self._set(name, parse_address(address))
-            except InvalidArgument:
-                pass
 
     def of(self, group: str) -> list[Address]:
         """Return the addresses of a group's nodes."""

@@ -1,6 +1,6 @@
 """A replica's outgoing connection to one peer, with reconnection. peers.py describes which addresses are tried."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -336,11 +336,11 @@ class Link:
             return None
         return "" if response[b"reached"] == b"True" else f"{self._name}: {shown(response.get(b'why', b''), 300)}"
 
-    def _dial(self, address: Address, build: Callable[[], RPCClientProtocol]) -> Deferred[RPCClientProtocol]:
+    def _dial(self, address: Address) -> Deferred[RPCClientProtocol]:
         return dial(
             self._reactor,
             address,
-            build,
+            partial(OutgoingProtocol, self._reactor),
             tls=self._tls,
             node=self._name,
             # Any address but the configured one may be an IP address that the peer connected from, while its
@@ -356,9 +356,8 @@ class Link:
         """Connect, and wait until the connection closes. Return a log line with the reason."""
         self._peer, self._is_refused = f"{self._name} ({show_address(address)})", False
         try:
-            attempt = self._dial(address, partial(OutgoingProtocol, self._reactor))
             # The timeout of `dial` applies to each address of a name, but not to name resolution.
-            protocol: Any = await attempt.addTimeout(2 * PEER_CONNECT_SECONDS_MAX, self._reactor)
+            protocol: Any = await self._dial(address).addTimeout(2 * PEER_CONNECT_SECONDS_MAX, self._reactor)
             try:
                 why = await self._use(protocol, address)
             except Exception:  # not `finally`: a coroutine cannot await while it is being garbage-collected
