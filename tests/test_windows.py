@@ -12,7 +12,7 @@ import pytest
 from madkv import BlockingClient
 from madkv.cli import ON_WINDOWS
 from madkv.client.io.system import WRITABLE, SelectPoll
-from madkv.operate.backups.backup_file import verify
+from tests.operate.sample_backup import verify
 from tests.processes import ROOT, StoreProcess, free_address
 
 LIKE_WINDOWS = """

@@ -33,7 +33,6 @@ from madkv.model.topology import Topology, addresses
 from madkv.storage.directory.directory import make_directory, sync_directory, write_durably
 from madkv.storage.directory.mount_points import is_vacant, move_files, names_in
 from madkv.storage.files import keep_checksums
-from madkv.system.console import fail, say
 from madkv.system.small_files import read_bytes
 from madkv.system.sync import sync
 from madkv.tls import CA_DAYS, DAYS, PROGRAM_DAYS, VARIABLES, TLSFiles
@@ -370,15 +369,6 @@ def _new_directory(directory: Path, ca: Path | None) -> Iterator[tuple[Path, Aut
             move_files(whole_directory, directory)
         else:  # Another command is filling it.
             raise taken
-
-
-def run(options: argparse.Namespace) -> int:
-    """Run `madkv certificates`, and return the exit status."""
-    try:
-        say(issue_all(options))
-    except (MadKVError, OSError) as error:
-        return fail("certificates", error, 1)
-    return 0
 
 
 def clients_in(options: argparse.Namespace) -> list[str]:

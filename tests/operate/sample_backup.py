@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from madkv.model.ranges import KeyRange
-from madkv.operate.backups.backup_file import BackupPoint, BackupWriter, Record, Summary
+from madkv.operate.backups.backup_file import BackupPoint, BackupReader, BackupWriter, Record, Summary
 
 LOW = BackupPoint("s0", (KeyRange(b"", b"k"),), 17, 3, "2026-01-02T03:04:05.678+00:00")
 HIGH = BackupPoint("s1", (KeyRange(b"k", b"\xff"), KeyRange(b"\xff", None)), 5, 1, "2026-01-02T03:04:06.000+00:00", 9)
@@ -24,3 +24,8 @@ def write(
                 writer.page([record for record in page if ttls or not record[2]])
             writer.end_group()
         return writer.finish()
+
+
+def verify(path: Path) -> Summary:
+    """Verify a backup file, and return its summary."""
+    return BackupReader(path).verify(lambda done, total: None)

@@ -25,11 +25,10 @@ from madkv.operate.backups.backup_file import (
     DamagedBackup,
     NotABackup,
     gap_in,
-    verify,
 )
 from madkv.system import console
 from tests.needs import need_linux
-from tests.operate.sample_backup import HIGH, LOW, PAIRS, write
+from tests.operate.sample_backup import HIGH, LOW, PAIRS, verify, write
 
 
 @pytest.fixture

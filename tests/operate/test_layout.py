@@ -14,10 +14,11 @@ from madkv.limits import KIB, MIB
 from madkv.model.ranges import KeyRange
 from madkv.operate import spread
 from madkv.operate.backups import layout
-from madkv.operate.backups.backup_file import BackupPoint, BackupWriter, Summary, verify
+from madkv.operate.backups.backup_file import BackupPoint, BackupWriter, Summary
 from madkv.operate.backups.capacity import TOMBSTONE_BYTES_MAX, Fit, Footprint
 from madkv.operate.backups.restore import DONE, FAILED, NOT_STARTED, restore
 from madkv.state.versions import HEAD_BYTES
+from tests.operate.sample_backup import verify
 from tests.operate.spread_store import PAIRS, pairs_at, run, servers_in
 from tests.processes import ROOT, StoreProcess, madkv, madkv_command, patient_queries, wait_until_it_survives
 from tests.waiting import wait_until

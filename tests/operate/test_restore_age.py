@@ -8,8 +8,9 @@ import pytest
 
 from madkv.model.ranges import KeyRange
 from madkv.operate.backups import restore as restoring
-from madkv.operate.backups.backup_file import BackupPoint, BackupReader, BackupWriter, verify
+from madkv.operate.backups.backup_file import BackupPoint, BackupReader, BackupWriter
 from madkv.operate.backups.restore import NOT_STARTED, _Age, _age_by_clock, _unexpired, restore
+from tests.operate.sample_backup import verify
 from tests.processes import free_address
 
 TAKEN = "2026-01-02T03:04:05.000+00:00"

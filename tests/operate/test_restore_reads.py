@@ -8,8 +8,9 @@ import pytest
 from madkv.limits import EXPIRY_SECONDS_MAX
 from madkv.model.node_id import NodeId
 from madkv.model.ranges import KeyRange
-from madkv.operate.backups.backup_file import BackupPoint, BackupWriter, verify
+from madkv.operate.backups.backup_file import BackupPoint, BackupWriter
 from madkv.operate.backups.restore import _may_refuse_ttls
+from tests.operate.sample_backup import verify
 
 ROOMY = {"expiring_keys_max": 2}
 

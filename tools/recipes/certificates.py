@@ -5,7 +5,9 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from madkv.pki.authority import CA, DIRECTORY, VARIABLE, CertificatesError, environment, run
+from madkv.errors import MadKVError
+from madkv.pki.authority import CA, DIRECTORY, VARIABLE, CertificatesError, environment, issue_all
+from madkv.system.console import fail, say
 from madkv.tls import VARIABLES
 from madkv.trial_cluster.options import add_certificates
 from tools.common.checkout import ROOT
@@ -78,7 +80,12 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command, and return its exit status."""
-    return run(parse_options(argv))
+    options = parse_options(argv)
+    try:
+        say(issue_all(options))
+    except (MadKVError, OSError) as error:
+        return fail("certificates", error, 1)
+    return 0
 
 
 if __name__ == "__main__":
