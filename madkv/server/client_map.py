@@ -52,8 +52,8 @@ class ClientMap:
         That is the replica's own error, unless the client seems to look for the leader at an outdated address.
         """
         service = self._service
-        if isinstance(refusal, NotLeader) and service.ownership is not None:
-            epoch = service.ownership().epoch
+        if isinstance(refusal, NotLeader) and service.is_clustered:
+            epoch = service.fsm.ownership.epoch
             return self._detector.answer(refusal, self._seconds(), epoch, service.since_leader_contact)
         return refusal
 

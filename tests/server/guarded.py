@@ -29,8 +29,7 @@ def table(version: int, *, is_closed: bool = True, **programs: Row) -> Table:
 
 def serve(clock: Clock, replica: Replica) -> ServerContext:
     """Return the service of a clustered server on this replica."""
-    fsm: Any = replica.state_machine
-    return server_factory(clock, replica, b"s0", b"", ownership=lambda: fsm.ownership)
+    return server_factory(clock, replica, b"s0", b"", is_clustered=True)
 
 
 def rows_of(fsm: StateMachine) -> dict[bytes, bytes]:

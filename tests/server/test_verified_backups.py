@@ -40,11 +40,10 @@ class Server:
         self.apply(AssignRanges(Ownership(1, (KeyRange(b""),))))
         readers = SimpleNamespace(run=lambda work, done: done(outcome_of(work)))
         verifier = Verifier(replica=alone.replica, storage=storage, readers=readers, clock=clock, adopted=lambda: None)
-        factory = server_factory(clock, alone.replica, b"s0", b"", ownership=lambda: alone.fsm.ownership)
+        factory = server_factory(clock, alone.replica, b"s0", b"", is_clustered=True)
         factory.backups = Backups(
             clock=clock,
             host=SimpleNamespace(group="s0", verifier=verifier, **vars(alone)),
-            ownership=lambda: alone.fsm.ownership,
             lock_waits=factory.lock_waits,
             in_thread=maybeDeferred,
         )

@@ -170,8 +170,7 @@ class Group:
         for operation in RaiseLevel(LATEST), AssignRanges(Ownership(1, EVERYTHING.ranges)):
             leader.propose(operation, lambda outcome: None)
             scheduler.run()
-        fsm: Any = leader.state_machine
-        self.service = server_factory(scheduler.reactors[LEADER], leader, b"s0.0", b"", ownership=lambda: fsm.ownership)
+        self.service = server_factory(scheduler.reactors[LEADER], leader, b"s0.0", b"", is_clustered=True)
         self._client = Client(self.service)
         self._session = int(self.call(codec.OPEN_SESSION, field(b"client_id", bytes(16)))[b"session"])
         self._sequence = 1

@@ -17,7 +17,6 @@ from madkv.levels import SessionLimits
 from madkv.limits import BOX_SECONDS_MAX, UNIDENTIFIED_SECONDS_MAX
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest
 from madkv.model.ranges import KeyRange, Ownership
-from madkv.model.status import Status
 from madkv.node.transport.peer_port import PeerFactory
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Heartbeat, Message
@@ -165,10 +164,9 @@ def solo_server(data: bytes) -> None:
 def clustered_server(data: bytes) -> None:
     """The client port of a clustered server that owns part of the keyspace."""
     clock: Any = Clock()
-    alone = Alone(clock)
-    fsm, replica = alone.fsm, alone.replica
+    replica = Alone(clock).replica
     replica.propose(AssignRanges(OWNED), lambda outcome: None)
-    _server(data, clock, replica, server_factory(clock, replica, b"s0", b"", Status, lambda: fsm.ownership))
+    _server(data, clock, replica, server_factory(clock, replica, b"s0", b"", is_clustered=True))
 
 
 def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerContext) -> None:
@@ -184,7 +182,7 @@ def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerContext)
         while draw.more:
             action = draw.byte() % 16
             if action < 8:
-                _simple_call(draw, fuzzed, pairs, OWNED if factory.ownership else None)
+                _simple_call(draw, fuzzed, pairs, OWNED if factory.is_clustered else None)
             elif action < 11:
                 command = draw.choice((*COMMANDS, b"None", b""))
                 box = drawn_box(draw)

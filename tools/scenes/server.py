@@ -43,7 +43,6 @@ class Server:
         self.factory.backups = Backups(
             clock=clock,
             host=host,
-            ownership=lambda: self.fsm.ownership,
             lock_waits=self.factory.lock_waits,
             in_thread=_run_inline,
         )

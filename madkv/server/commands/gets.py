@@ -115,7 +115,7 @@ class Gets(ReadCommands):
         after READS_SLICE_SECONDS, or after VALUE_BYTES_MAX of values, and tells the client to request the other keys
         again. It does the same for the `blocked` keys.
         """
-        ownership = EVERYTHING if self._service.ownership is None else self._service.ownership()
+        ownership = self._service.fsm.ownership
         outcomes: list[bytes | MadKVError | AskAgain | None] = []
         size_bytes = 0
         answered: list[bytes] = []

@@ -5,7 +5,7 @@ from functools import partial
 from madkv.errors import InvalidArgument
 from madkv.limits import SCAN_PAGE_PAIRS
 from madkv.model.arguments import check_key, check_scan
-from madkv.model.ranges import EVERYTHING, KeyRange, key_after
+from madkv.model.ranges import KeyRange, key_after
 from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.rpc.needs import Responder
 from madkv.server.pages import Pairs, changed_page, count_page, read_page, versioned_page
@@ -36,7 +36,7 @@ class Scans(ReadCommands):
         times, with_ttls = self._service.times["scan"], wants_ttls(box)
         start, end = take_bytes(box, b"start"), take_bytes(box, b"end")
         check_scan(start, end)
-        if self._service.ownership is not None:
+        if self._service.is_clustered:
             cursor = box.get(b"cursor")
             if cursor is not None:
                 check_key(cursor)
@@ -57,8 +57,7 @@ class Scans(ReadCommands):
 
     def _stretch_answer(self, request: PageRange, with_ttls: bool, tag: bytes, pairs: Pairs) -> bytes:
         """Return a page from the contiguous owned range in which the request starts. Each page is a separate read."""
-        assert self._service.ownership is not None
-        stretch = self._service.ownership().contiguous_range_of(request.start)
+        stretch = self._service.fsm.ownership.contiguous_range_of(request.start)
         assert stretch is not None, "the replica refuses to read what is not owned"
         page, rest = self._page_of(pairs, request, stretch)
         fields = self._ttls_field(page, with_ttls) + field(b"position", self._service.watches.position)
@@ -202,7 +201,7 @@ class Scans(ReadCommands):
         self._read(tag, request.start, answer, len(request.start), service.times["scan"], of=request, is_bulk=True)
 
     def _owned_range(self, key: bytes) -> KeyRange:
-        owned = (EVERYTHING if self._service.ownership is None else self._service.ownership()).range_of(key)
+        owned = self._service.fsm.ownership.range_of(key)
         assert owned is not None, "the replica refuses to read what is not owned"
         return owned
 
