@@ -49,24 +49,18 @@ def open_tables(
 
 
 @contextmanager
-def closed_on_error(file: DataFile, directory: Directory) -> Iterator[None]:
-    """Close a file if opening its store fails. Raises Damaged, StoreFailed or Unavailable, according to the cause."""
+def opening_errors(directory: Directory) -> Iterator[None]:
+    """Convert a failure to open a store into Damaged, StoreFailed or Unavailable, according to its cause."""
     path = directory.path / DATA_FILE
     try:
         yield
     except lmdb.Error as error:
-        file.environment.close()
         if directory.is_new:
             raise StoreFailed(f"{path} cannot be created: {error} ({room(path)})") from None
         if is_system_error(error):
             raise Unavailable(f"{path} cannot be read: {error}") from None
         raise Damaged(f"{path} is damaged: {error}") from None
     except Damaged as error:
-        file.environment.close()
         raise damage_in(path, error) from None
     except OSError as error:
-        file.environment.close()
         raise Unavailable(f"{path} cannot be read: {reason(error, path)}") from None
-    except BaseException:
-        file.environment.close()
-        raise
