@@ -45,4 +45,4 @@ def quantile(bounds: Sequence[float], counts: Sequence[int], fraction: float) ->
             low = bounds[at - 1] if at else 0.0
             return low + (bounds[at] - low) * (rank - below) / count
         below += count
-    return bounds[-1] if below or any(counts) else None
+    return bounds[-1] if any(counts) else None

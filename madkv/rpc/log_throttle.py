@@ -114,16 +114,13 @@ class RepeatingWarning:
     def start(self) -> None:
         """Start or restart the timer."""
         self.stop()
-        self._wait(LEADERLESS_LOG_SECONDS, LEADERLESS_LOG_SECONDS)
+        self._next = self._clock.callLater(LEADERLESS_LOG_SECONDS, self._warn, LEADERLESS_LOG_SECONDS)
 
     def stop(self) -> None:
         """Stop warning."""
         if self._next is not None and self._next.active():
             self._next.cancel()
 
-    def _wait(self, pause: float, seconds: float) -> None:
-        self._next = self._clock.callLater(pause, self._warn, seconds)
-
     def _warn(self, seconds: float) -> None:
         self._log.warn(self._line, seconds=seconds, **self._fields)
-        self._wait(seconds, 2 * seconds)
+        self._next = self._clock.callLater(seconds, self._warn, 2 * seconds)

@@ -139,10 +139,8 @@ def _accepted_chain(context: SSL.Context, files: TLSFiles) -> list[x509.Certific
     server.set_verify(SSL.VERIFY_NONE, verify)
     try:
         for one, other in ((client, server), (server, client), (client, server)):
-            try:
+            with suppress(SSL.WantReadError):
                 one.do_handshake()
-            except SSL.WantReadError:
-                pass
             other.bio_write(one.bio_read(_HANDSHAKE_BYTES_MAX))
         server.do_handshake()
     except SSL.Error as error:

@@ -149,7 +149,7 @@ async def test_a_server_without_cancel_watch_keeps_serving_the_connection(face: 
         watcher, connections = Watcher(store, prefix=b"a"), cluster.groups[0].servers[0].factory.connections
         assert (await watcher.next()).is_start
         (connection,) = connections
-        del connection._responders[codec.CANCEL_WATCH]
+        del connection._responders._entries[codec.CANCEL_WATCH]
         wait = watcher.next()
         await until_waiting(cluster, 1, 0, 0)
         await cancel(wait)

@@ -37,7 +37,7 @@ class Connection:
 def commands_of(factory) -> list[bytes]:
     protocol = factory.buildProtocol(None)
     protocol.makeConnection(StringTransport())
-    return sorted(protocol._responders.commands())
+    return sorted(protocol._responders._entries)
 
 
 def test_a_starting_node_knows_every_command_of_its_real_service():
