@@ -1,5 +1,6 @@
 """Reads a machine's data directory, to learn the addresses and the certificate with which to reach its store."""
 
+import copy
 import os
 import re
 import socket
@@ -50,15 +51,7 @@ def record_in(root: Path) -> MachineRecord:
     # The record's cluster id is outdated after an --alone start that has not served yet, or that version 0.1.0 ran.
     with suppress(OSError, MadKVError):
         for path in root.glob(f"m.*/{IDENTITY_FILE}"):
-            return MachineRecord(
-                record.address,
-                record.tls,
-                read_identity(path.parent).cluster,
-                peers=record.peers,
-                listen=record.listen,
-                pending_address=record.pending_address,
-                pending_listen=record.pending_listen,
-            )
+            return copy.replace(record, cluster=read_identity(path.parent).cluster)  # type: ignore[arg-type]
     return record
 
 
