@@ -34,8 +34,7 @@ def background_of(client: BlockingClient) -> Background:
     As a greenlet, it could not renew a lease while another greenlet computes. See `start_daemon`.
     """
     if polls_with_gevent():
-        background: Background = sys.modules["gevent"].get_hub().threadpool.apply(client._in_background)
-        return background
+        return sys.modules["gevent"].get_hub().threadpool.apply(client._in_background)
     return client._in_background()
 
 

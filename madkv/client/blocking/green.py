@@ -30,8 +30,7 @@ def socket_class() -> type[socket.socket]:
     A gevent socket belongs to the hub of its creator's thread, and cannot be closed once that thread has exited. The
     client waits only in `poll`, so other greenlets still run.
     """
-    kind: type[socket.socket] = native(socket, "socket")
-    return kind
+    return native(socket, "socket")
 
 
 def polls_with_gevent() -> bool:

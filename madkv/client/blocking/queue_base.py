@@ -53,8 +53,7 @@ class BlockingQueueBase(Queue):
         return self._client._call_in_steps(operation)
 
     def _call_get(self, txn: Transaction, key: bytes) -> bytes | None:
-        value: bytes | None = txn.get(key)
-        return value
+        return txn.get(key)
 
     def _call_take(self, count: int, seconds: float | None) -> list[Job]:
         claims, opener = Claims(), Opener()
@@ -72,11 +71,10 @@ class BlockingQueueBase(Queue):
 
         taking = SingleFlight(background.calls.driver, take)
         try:
-            jobs: list[Job] = background.run(taking.wait())
+            return background.run(taking.wait())
         except BaseException:  # After Ctrl-C, the background thread would go on and claim jobs for nobody.
             background.start(give_up())
             raise
-        return jobs
 
     def _call_settle(self, job: Job, how: Settlement) -> bool:
         background = self._client._in_background()

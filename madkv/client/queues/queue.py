@@ -86,8 +86,7 @@ class AsyncQueueBase(Queue):
         return operation(self._current_calls())
 
     def _call_get(self, txn: Transaction, key: bytes) -> Awaitable[bytes | None]:
-        value: Awaitable[bytes | None] = txn.get(key)
-        return value
+        return txn.get(key)
 
     def _call_take(self, count: int, seconds: float | None) -> Awaitable[list[Job]]:
         return self._worker_on(self._current_calls()).take(Claims(), count, seconds)
