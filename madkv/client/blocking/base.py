@@ -98,10 +98,7 @@ class BlockingBase(BaseClient):
 
     def _call[Result](self, operation: Callable[..., Result], *arguments: Any) -> Result:
         """Return `operation(path, *arguments)`, with exclusive use of a FastPath. See `Pool.call`."""
-        state = self._process_state
-        if state.process != process_mark():
-            state = self.__state()
-        return state.pool.call(self._timeout, operation, arguments, None)
+        return self.__state().pool.call(self._timeout, operation, arguments, None)
 
     def __call_as[Result](self, user: object, operation: Callable[..., Result], *arguments: Any) -> Result:
         """Like `_call`, but on behalf of an iterator or a transaction rather than the current thread."""
