@@ -1,5 +1,5 @@
 """Commands for terminals and shell scripts.
 
-Start with `keys`, which has `madkv put`, `get`, `delete` and `list`. `prompt` has `shell` and `watch`, and `lock` has
-`lock`. They show bytes as text with `words`, and as JSON with `jsonl`. `terminal` has line editing.
+Start with `get_put` and `keys`, which have the commands for pairs. `prompt` has `madkv shell`, and `watch`, `lock` and
+`queue` have their namesakes. They show bytes as text with `words`, and as JSON with `jsonl`. `terminal` edits lines.
 """
