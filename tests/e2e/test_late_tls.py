@@ -1,4 +1,4 @@
-"""A store that turns TLS on is closed from then on, even if the release has created it."""
+"""A store that turns TLS on is closed from then on, even if 0.12.0, which left it open, has created it."""
 
 import pytest
 
@@ -31,7 +31,7 @@ def assert_closed(address, tls):
 def test_a_machine_is_closed(tmp_path):
     root = tmp_path / "data"
     address = f"{LOOPBACK}:{free_port_range(1)}"
-    with Process(released.madkv(released.shared(released.NEWEST), "start", address, "--dir", str(root))) as old:
+    with Process(released.madkv(released.shared(released.FOURTEENTH), "start", address, "--dir", str(root))) as old:
         old.wait_for("serving on")
         succeed("put", "billing/1", "100", "--address", address)
     succeed("certificates", "--dir", tls := tmp_path / "own")
@@ -42,7 +42,7 @@ def test_a_machine_is_closed(tmp_path):
 @patient_queries()
 def test_separate_nodes_are_closed(tmp_path):
     plain = released.MixedCluster.local(tmp_path / "cluster", 1, 1, 1)
-    plain.installed = released.shared(released.NEWEST)
+    plain.installed = released.shared(released.FOURTEENTH)
     with plain, BlockingClient(managers=plain.address) as store:
         store.put("billing/1", "100")
     with Cluster(plain.shape, plain.root, tls=True) as cluster:

@@ -57,10 +57,11 @@ def test_a_program_does_the_same_with_tls(name: str, machine: StoreProcess) -> N
 
 
 @pytest.mark.usefixtures("git_history")
-def test_the_released_cron_service_passes_its_own_test(tmp_path) -> None:
-    for name in "cron.py", "test_cron.py":
+@pytest.mark.parametrize("program", ["controller", "cron"])
+def test_a_released_example_passes_its_own_tests(program: str, tmp_path) -> None:
+    for name in f"{program}.py", f"test_{program}.py":
         (tmp_path / name).write_text(released.manual(released.NEWEST)[f"examples/{name}"])
-    subprocess.run([sys.executable, "-m", "twisted.trial", "test_cron"], cwd=tmp_path, check=True)
+    subprocess.run([sys.executable, "-m", "twisted.trial", f"test_{program}"], cwd=tmp_path, check=True)
 
 
 @pytest.mark.gate
@@ -69,5 +70,6 @@ def test_the_programs_of_the_release_are_found() -> None:
     """Without the Git history there would silently be none. Then this test is skipped, or fails on CI."""
     assert RELEASED
     examples = {path for path in released.manual(released.NEWEST) if path.startswith("examples/")}
-    tested = "counter cron fencing job_queue rate_limiter scheduler test_cron web_service".split()
+    tested = "controller counter cron fencing job_queue rate_limiter scheduler web_service".split()
+    tested += ["test_controller", "test_cron"]
     assert examples == {f"examples/{name}.py" for name in tested}

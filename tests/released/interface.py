@@ -2,8 +2,8 @@
 
     PYTHON_OF_A_RELEASE tests/released/interface.py --documented >tests/released/COMMIT.json
 
-With --documented, it leaves out the names that the checkout's manual does not show. It ignores messages and help text.
-Only the newest release has a record. Never regenerate it.
+With --documented, it leaves out the names that the checkout's manual does not show. For recipes, only the README and
+the guides count. It ignores messages and help text. Only the newest release has a record. Never regenerate it.
 """
 
 import argparse
@@ -30,6 +30,9 @@ JUST = Path(sys.executable).with_name("just")
 CLASSES = "BlockingClient", "TwistedClient", "AsyncClient", "TLSFiles"
 SIGNS = {"singular": "", "star": "*", "plus": "+"}
 DAEMONS = ("madkv-server", "madkv-manager")
+GUIDES = ("use", "operate", "learn")
+"""The parts of the manual that are for users. The recipes that only other parts show are for maintainers."""
+COURSE_STEPS = ("p1", "p2", "p3")
 
 
 def recipes() -> dict[str, list[str]]:
@@ -182,6 +185,20 @@ def interface() -> dict[str, dict[str, Any]]:
     }
 
 
+def shown_recipes() -> set[str]:
+    """Return the names that the README and the guides show as recipes, and some other words of the course's page."""
+    pages = [ROOT / "README.md", *(page for part in GUIDES for page in ROOT.glob(f"docs/{part}/*.md"))]
+    text = "\n".join(page.read_text() for page in pages)
+    names = set(re.findall(r"\w+::[\w-]+", text))
+    for word in re.findall(r"justw ([\w:-]+)", text):
+        names |= {word, f"{word}::default"}
+    # What the course's page shows for one step, or without a step, holds for all that have the recipe.
+    course = (ROOT / "docs/learn/course.md").read_text()
+    for name in re.findall(r"(?<=p\d::)\w+|(?<=`)\w+(?=`)", course):
+        names |= {f"{step}::{name}" for step in COURSE_STEPS}
+    return names
+
+
 def documented(record: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
     """Return the record without the names that the manual does not show as code. It lists all Redis commands."""
     manual = "\n".join(path.read_text() for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
@@ -189,14 +206,16 @@ def documented(record: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
     words = {*re.findall(r"\w+", code), *re.findall(r"\w[\w-]*", code), *objects.PROTOCOLS}
 
     def is_shown(name: str) -> bool:
-        """Look for the last part of a name such as `lock.token`, `p2::server`, `dir=madkv-data` or `.nodes[].lag`."""
+        """Look for the last part of a name such as `lock.token`, `dir=madkv-data` or `.nodes[].lag`."""
         last = re.split(r"[ .:/]", name.partition("=")[0])[-1]
         if last.startswith("madkv_"):  # The manual gives rules for these variants of a metric's name.
             last = re.sub(r"_(labelled|colocated)(?=_)|_(bucket|count|sum)$", "", last)
         return not last or last in words
 
     shown = dict(record)
-    for kind in "recipes", "commands", "variables", "amp", "python", "errors", "objects", "paths", "metrics":
+    recipe_names = shown_recipes()
+    shown["recipes"] = {name: parameters for name, parameters in record["recipes"].items() if name in recipe_names}
+    for kind in "commands", "variables", "amp", "python", "errors", "objects", "paths", "metrics":
         shown[kind] = {name: what for name, what in shown[kind].items() if is_shown(name)}
     for kind in "commands", "daemons", "exports", "types", "errors", "json":
         shown[kind] = {name: list(filter(is_shown, members)) for name, members in shown[kind].items()}

@@ -27,6 +27,9 @@ CALLS = {
     "get_many in a transaction": lambda store: store.transact(lambda txn: txn.get_many(["key"])),
     "take": lambda store: [queue.take() for queue in [store.queue("jobs")] if queue.put(b"value")],
     "counts": lambda store: store.queue("jobs").counts(),
+    "get_versioned": lambda store: store.get_versioned(b"key"),
+    "pairs with versions": lambda store: list(store.pairs(prefix=b"k", versions=True)),
+    "lock_waiters": lambda store: store.lock_waiters(b"lock"),
 }
 
 

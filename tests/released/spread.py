@@ -18,7 +18,6 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Denied
-from madkv.levels import FLOOR
 from tests.processes import ROOT, madkv
 from tests.released import content
 from tests.released.declared import gateway, verify_values, write_values
@@ -34,6 +33,7 @@ from tests.released.stores import (
     RELEASES,
     archive_of,
     install_timeless,
+    level_after_start,
     verify_content,
 )
 from tools.common import namespace
@@ -50,6 +50,7 @@ ARCHIVES = {
         released.TWELFTH,
         released.THIRTEENTH,
         released.FOURTEENTH,
+        released.FIFTEENTH,
     )
 }
 ADDRESSES = [f"127.0.0.1:{port}" for port in range(3777, 3781)]
@@ -121,6 +122,7 @@ def make(commit: str, scratch: Path) -> None:
 def verify(root: Path) -> None:
     """Check that each replica is undamaged and stays where it was, and that both partitions serve their data."""
     manifest = json.loads((root / MANIFEST).read_text())
+    level = level_after_start(root)
     with MixedMachines(root, ADDRESSES, tls=True, partitions=2) as machines:
         machines.copies = COPIES
         for number in range(len(ADDRESSES)):
@@ -128,7 +130,7 @@ def verify(root: Path) -> None:
             assert done.returncode == 0, done
         machines.launch(range(len(ADDRESSES)), None)
         machines.wait_until_healthy()
-        machines.wait_for_level(FLOOR)
+        machines.wait_for_level(level)
         status = machines.status()
         recorded = manifest["placement"]
         # Up to 0.9.0, the status repeated an address for each vacant slot.

@@ -41,6 +41,8 @@ THIRTEENTH = "32571830"
 """Version 0.11.0, whose machines are ready only once they have caught up. It also supports levels up to 8."""
 FOURTEENTH = "cd5f96b1"
 """Version 0.12.0, which added fair locks and needs Python 3.14. It also supports levels up to 8."""
+FIFTEENTH = "163f158f"
+"""Version 0.13.0, which added versions of keys and the front log, and supports levels up to 9."""
 COMMITS = (
     RELEASED,
     SECOND,
@@ -56,6 +58,7 @@ COMMITS = (
     TWELFTH,
     THIRTEENTH,
     FOURTEENTH,
+    FIFTEENTH,
 )
 NEWEST = COMMITS[-1]
 SHARED = ROOT / ".released"
