@@ -1,8 +1,6 @@
 # MadKV's recipes. They work from any directory and install what they need. Relative paths in arguments start here.
 # Run them with `./justw …`, which uses the `just` in .venv, or with any `just` from 1.34 on.
 
-# run a local cluster in the background
-mod cluster 'justmod/cluster.just'
 # certificates for TLS
 mod tls 'justmod/tls.just'
 

@@ -7,7 +7,7 @@ import shlex
 import shutil
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -20,11 +20,11 @@ from madkv.pki import authority
 from madkv.status.quorum import why_needed
 from madkv.status.report import table
 from madkv.status.statuses import slot_state
-from madkv.status.survey import ClusterStatus, Survey
+from madkv.status.survey import Survey
 from madkv.storage.directory.directory import make_directory, sync_directory
 from madkv.storage.directory.mount_points import names_in
 from madkv.system.console import fail, say, tell
-from madkv.tls import VARIABLES, TLSFiles
+from madkv.tls import VARIABLES
 from madkv.trial_cluster.cluster import STATE, Cluster, ClusterError, listed
 from madkv.trial_cluster.interrupts import hold_interrupts, interrupt_on_terminate
 from madkv.trial_cluster.options import MANAGERS_DEFAULT, PARTITIONS_DEFAULT, REPLICAS_DEFAULT
@@ -254,23 +254,15 @@ def status(options: argparse.Namespace) -> int:
 
 
 def _report(cluster: Cluster) -> int:
+    """Print the state of a cluster, and the command that opens a shell on it. Return 1 if there are problems."""
     addresses = {node: cluster.shape.address(node) for node in cluster.shape.nodes()}
     current = Survey(cluster.operator).poll_addresses(addresses)
-    code = report(current, {node: cluster.pid(node) for node in addresses}, cluster.address, cluster.operator)
+    pids = {node: cluster.pid(node) for node in addresses}
+    tls_options = authority.words(cluster.operator) if cluster.operator else ()
+    shell = [_madkv(), "shell", *tls_options, "--managers", cluster.address]
+    say("\n".join([*table(current.statuses, pids), *current.remarks, f"clients: {shlex.join(shell)}"]))
     for node, page in cluster.shape.pages().items():
         say(f"{'pages' if node == cluster.shape.nodes()[0] else ''.ljust(5)}  {str(node).ljust(6)}{page}")
-    return code
-
-
-def report(
-    current: ClusterStatus, pids: Mapping[NodeId, int | None] | None, managers: str, files: TLSFiles | None
-) -> int:
-    """Print the state of a cluster, and the command that opens a shell on it with these TLS files.
-
-    Return the exit status: 1 if there are problems.
-    """
-    words = [_madkv(), "shell", *(authority.words(files) if files else ()), "--managers", managers]
-    say("\n".join([*table(current.statuses, pids), *current.remarks, f"clients: {shlex.join(words)}"]))
     return 1 if current.ailments else 0
 
 

@@ -1,4 +1,4 @@
-"""The options of `madkv cluster` and `madkv certificates`, which are shared with the `just` recipes."""
+"""The options of `madkv cluster` and `madkv certificates`. The recipe `tls::make` shares the latter."""
 
 import argparse
 import re
@@ -87,7 +87,7 @@ def add_nodes(parser: argparse.ArgumentParser, server: str) -> None:
 
 
 def _add_switch(parser: argparse.ArgumentParser, name: str, what: str) -> None:
-    """Add a flag that accepts both `--name` and `--name=yes|no`. Recipes use the second form, as in `name=no`."""
+    """Add a flag that accepts both `--name` and `--name=yes|no`."""
     parser.add_argument(
         f"--{name}", nargs="?", const="yes", choices=("yes", "no"), metavar="yes|no", help=f"{what}; default: no"
     )

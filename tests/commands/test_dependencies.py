@@ -229,7 +229,7 @@ def test_a_recipe_is_run_unless_it_has_its_own_reason_not_to() -> None:
 
 def test_each_fault_recipe_runs_once_and_its_status_is_that_of_the_script() -> None:
     runs = [case for case in cases() if case.is_fault_run]
-    assert len({name_of(case.name) for case in runs}) == len(runs) >= 15
+    assert len({name_of(case.name) for case in runs}) == len(runs) >= 13
     assert [case.script for case in runs if not re.fullmatch(rf"(\w+=.* )?{re.escape(case.name)}", case.script)] == []
 
 

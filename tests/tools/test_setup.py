@@ -109,7 +109,6 @@ def test_justw_passes_tls_on_where_the_recipe_needs_it(checkout: Path) -> None:
 
     assert last_word("chaos::partitions", "tls=no") == "tls=no"
     assert last_word("bench::ratios", "tls=yes") == last_word("bench", "ratios", "tls=yes") == "tls=yes"
-    assert last_word("cluster::up", "tls=no") == "tls=no"
     assert last_word("p2::service", "m", "tls=yes") == "m"
     (checkout / "tls=yes.m").mkdir()
     assert last_word("p2::service", "m", "tls=yes") == "tls=yes"

@@ -1,10 +1,9 @@
-"""The `cluster::*` recipes on real processes: what they start, stop, refuse and preserve."""
+"""`madkv cluster` on real processes: what it starts, stops, refuses and preserves."""
 
 import json
 import re
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +12,7 @@ import psutil
 import pytest
 
 from madkv import __version__
+from madkv.cli import main
 from madkv.client.blocking import BlockingClient
 from madkv.levels import LATEST
 from madkv.limits import READY_LAG_SECONDS_MAX
@@ -26,16 +26,15 @@ from madkv.status.statuses import slot_state
 from madkv.status.warnings import warnings
 from madkv.trial_cluster.cluster import STATE
 from tests.monitor.daemons import get
-from tests.processes import ROOT, madkv
+from tests.processes import ROOT, madkv, madkv_command
 from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
-from tools.recipes import operate
 
 SECONDS_MAX = 90
 ONLY = "2 replicas must be able to vote, and without it only {} can"
 pytestmark = [pytest.mark.usefixtures("signals_as_before"), pytest.mark.slow]
 ONE = PartitionMap(1, "", [b""], [0], [[("h", 1)]])
-SMALL = ("partitions=1", "rf=0")
+SMALL = ("--partitions=1", "--rf=0")
 """A two-process cluster."""
 
 
@@ -68,10 +67,10 @@ def processes_of(root: Path) -> list[psutil.Process]:
 
 @pytest.mark.gate
 def test_down_removes_only_the_clusters_files(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert operate.main(["up", f"root={root}", *SMALL]) == 0
+    assert main(["cluster", "up", f"--root={root}", *SMALL]) == 0
     (root / "mine").mkdir()
     (root / "mine" / "thesis").write_text("years of work")
-    assert operate.main(["down", f"root={root}"]) == 0
+    assert main(["cluster", "down", f"--root={root}"]) == 0
     assert [path.name for path in root.iterdir()] == ["mine"]
     assert (root / "mine" / "thesis").read_text() == "years of work"
     assert capsys.readouterr().out.endswith(f"{root} stays, because it has other files: mine\n")
@@ -87,20 +86,20 @@ def test_up_waits_also_for_followers_that_were_running(cluster, monkeypatch):
         return catching_up(self, nodes)
 
     monkeypatch.setattr("madkv.trial_cluster.cluster.Cluster.catching_up", record)
-    assert operate.main(["up", f"root={cluster.root}"]) == 0
+    assert main(["cluster", "up", f"--root={cluster.root}"]) == 0
     assert awaited == list(cluster.shape.nodes())
 
 
 def test_every_node_is_restarted(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Leadership moves once, to an already restarted replica. The restart is refused while a node is down."""
-    assert operate.main(["up", f"root={root}", "partitions=1", "rf=3", "managers=1"]) == 0
+    assert main(["cluster", "up", f"--root={root}", "--partitions=1", "--rf=3", "--managers=1"]) == 0
     cluster = Cluster.load(root)
     pids = {node: cluster.pid(node) for node in cluster.shape.nodes()}
     leader = wait_until(lambda: cluster.leader("s0"))
     with BlockingClient(managers=cluster.address) as client:
         client.put(b"key", b"value")
         capsys.readouterr()
-        assert operate.main(["rolling-restart", f"root={root}"]) == 0
+        assert main(["cluster", "rolling-restart", f"--root={root}"]) == 0
         assert client.get(b"key") == b"value"
     said = capsys.readouterr().out.splitlines()
     restarted = [line.split()[0] for line in said if " restarted; " in line]
@@ -110,42 +109,42 @@ def test_every_node_is_restarted(root: Path, capsys: pytest.CaptureFixture[str])
     cluster = Cluster.load(root)
     assert not set(pids.values()) & {cluster.pid(node) for node in cluster.shape.nodes()}
     cluster.kill(NodeId(0, 1))
-    assert operate.main(["rolling-restart", f"root={root}"]) == 1
+    assert main(["cluster", "rolling-restart", f"--root={root}"]) == 1
     assert capsys.readouterr().err.startswith("madkv cluster: s0.1: not running, so others may be needed")
     for node in (NodeId(0, 0), NodeId(0, 2)):
         cluster.kill(node)
-    assert operate.main(["start-node", "s0.0", f"root={root}"]) == 0
+    assert main(["cluster", "start-node", "s0.0", f"--root={root}"]) == 0
     assert capsys.readouterr().out.startswith("s0.0 runs, but too few of its group do")
-    assert operate.main(["up", f"root={root}"]) == 0
+    assert main(["cluster", "up", f"--root={root}"]) == 0
     said = capsys.readouterr().out
     assert "started again: s0.1, s0.2\n" in said and "unwell" not in said
 
 
 def test_up_and_down_leave_nothing(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert operate.main(["up", f"root={root}", *SMALL]) == 0
+    assert main(["cluster", "up", f"--root={root}", *SMALL]) == 0
     said = capsys.readouterr().out
     assert "\nclients: .venv/bin/madkv shell --managers 127.0.0.1:" in said
-    assert operate.main(["up", f"root={root}"]) == 0
+    assert main(["cluster", "up", f"--root={root}"]) == 0
     said = capsys.readouterr().out
     assert said.startswith("the cluster exists already: partitions=1 rf=0 managers=1; all nodes are running\n")
-    assert operate.main(["status", f"managers={Cluster.load(root).address}"]) == 0
+    assert main(["status", f"--managers={Cluster.load(root).address}"]) == 0
     assert rows(capsys.readouterr().out) == [["m", "leader"], ["s0", "leader"]]
-    assert operate.main(["down", f"root={root}"]) == 0
+    assert main(["cluster", "down", f"--root={root}"]) == 0
     assert not root.exists()
 
 
 @pytest.mark.gate
 def test_up_prints_the_status_page_addresses(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert operate.main(["up", f"root={root}", *SMALL, "http=yes"]) == 0
+    assert main(["cluster", "up", f"--root={root}", *SMALL, "--http=yes"]) == 0
     pages = dict(re.findall(r"^(?:pages)? +(\S+) +(http://127\.0\.0\.1:\d+/)$", capsys.readouterr().out, re.M))
     assert list(pages) == ["m", "s0"]
     for node, url in pages.items():
         assert f'"here": "{node}"' in get(url, "/cluster.json")[2]
-    assert operate.main(["up", f"root={root}", "http=no"]) == 1
+    assert main(["cluster", "up", f"--root={root}", "--http=no"]) == 1
     assert "has partitions=1 rf=0 managers=1 http=yes, which cannot change to http=no: " in capsys.readouterr().err
-    assert operate.main(["status", f"root={root}"]) == 0
+    assert main(["cluster", "status", f"--root={root}"]) == 0
     assert pages["m"] in capsys.readouterr().out
-    assert operate.main(["down", f"root={root}"]) == 0
+    assert main(["cluster", "down", f"--root={root}"]) == 0
     assert not root.exists()
 
 
@@ -153,7 +152,7 @@ def test_up_prints_the_status_page_addresses(root: Path, capsys: pytest.CaptureF
 def test_up_refuses_a_directory_with_other_files(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     root.mkdir()
     (root / "thesis").write_text("years of work")
-    assert operate.main(["up", f"root={root}", *SMALL]) == 1
+    assert main(["cluster", "up", f"--root={root}", *SMALL]) == 1
     assert capsys.readouterr().err == (f"madkv cluster: {root} is not empty, and has no cluster: choose another root\n")
     assert [path.name for path in root.iterdir()] == ["thesis"]
     assert processes_of(root) == []
@@ -164,7 +163,7 @@ def test_a_missing_package_leaves_no_partial_cluster(
     root: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("madkv.monitor.option.NEEDED", "a_package_that_is_not_installed")
-    assert operate.main(["up", f"root={root}", *SMALL, "http=yes"]) == 1
+    assert main(["cluster", "up", f"--root={root}", *SMALL, "--http=yes"]) == 1
     assert "madkv cluster: http: the package prometheus-client is not installed" in capsys.readouterr().err
     assert not root.exists()
 
@@ -173,8 +172,8 @@ def test_a_missing_package_leaves_no_partial_cluster(
 @pytest.mark.parametrize("command", ["up", "down", "status"])
 def test_an_empty_path_is_not_the_current_directory(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        operate.main([command, "root="])
-    assert capsys.readouterr().err.endswith("error: root: a directory is needed (see --help)\n")
+        main(["cluster", command, "--root="])
+    assert capsys.readouterr().err.endswith("--root: a directory is needed\n")
 
 
 @pytest.mark.gate
@@ -192,10 +191,10 @@ def test_options_that_differ_from_the_existing_cluster_are_refused(
     }
     (root / STATE).write_text(json.dumps({"shape": shape, "processes": {}}))
     for words, wrong in (
-        (("partitions=2", "rf=5"), "rf=5"),
-        (("managers=1", "partitions=4"), "partitions=4 managers=1"),
+        (("--partitions=2", "--rf=5"), "rf=5"),
+        (("--managers=1", "--partitions=4"), "partitions=4 managers=1"),
     ):
-        assert operate.main(["up", f"root={root}", *words]) == 1
+        assert main(["cluster", "up", f"--root={root}", *words]) == 1
         assert capsys.readouterr().err == (
             f"madkv cluster: the cluster in {root} has partitions=2 rf=3 managers=3, which cannot change to {wrong}: "
             "leave that out, or choose another root. `down` deletes this cluster with its data\n"
@@ -207,20 +206,20 @@ def test_options_that_differ_from_the_existing_cluster_are_refused(
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        (["rf=-1"], "rf: a group has 1, 3, 5, 7 or 9 replicas, not -1"),
-        (["rf=2"], "rf: a group has 1, 3, 5, 7 or 9 replicas, not 2"),
-        (["managers=0"], "managers: a group has 1, 3, 5, 7 or 9 replicas, not 0"),
-        (["managers=-3"], "managers: a group has 1, 3, 5, 7 or 9 replicas, not -3"),
-        (["partitions=0"], "partitions: 0 is not from 1 to 50"),
-        (["partitions=-2", "rf=0"], "partitions: -2 is not from 1 to 50"),
-        (["rf=0", "managers=3"], "managers: must be 1 with rf=0, not 3"),
-        (["rf=0", "managers=0"], "managers: must be 1 with rf=0, not 0"),
+        (["--rf=-1"], "rf: a group has 1, 3, 5, 7 or 9 replicas, not -1"),
+        (["--rf=2"], "rf: a group has 1, 3, 5, 7 or 9 replicas, not 2"),
+        (["--managers=0"], "managers: a group has 1, 3, 5, 7 or 9 replicas, not 0"),
+        (["--managers=-3"], "managers: a group has 1, 3, 5, 7 or 9 replicas, not -3"),
+        (["--partitions=0"], "partitions: 0 is not from 1 to 50"),
+        (["--partitions=-2", "--rf=0"], "partitions: -2 is not from 1 to 50"),
+        (["--rf=0", "--managers=3"], "managers: must be 1 with rf=0, not 3"),
+        (["--rf=0", "--managers=0"], "managers: must be 1 with rf=0, not 0"),
     ],
 )
 def test_invalid_cluster_options_are_a_one_line_error(
     root: Path, words: list[str], why: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert operate.main(["up", f"root={root}", *words]) == 1
+    assert main(["cluster", "up", f"--root={root}", *words]) == 1
     assert capsys.readouterr().err == f"madkv cluster: {why}\n"
     assert not root.exists()
 
@@ -229,7 +228,7 @@ def test_invalid_cluster_options_are_a_one_line_error(
 def test_an_interrupted_start_stops_its_processes(root: Path, number: signal.Signals) -> None:
     # The shell may have started the tests with SIGINT ignored
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    command = [sys.executable, "-m", "tools.recipes.operate", "up", f"root={root}", "partitions=2", "rf=3"]
+    command = madkv_command("cluster", "up", f"--root={root}", "--partitions=2", "--rf=3")
     tool = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     signal.signal(signal.SIGINT, before)
     while not (root / "m.0.log").exists():
@@ -245,14 +244,14 @@ def test_an_interrupted_start_stops_its_processes(root: Path, number: signal.Sig
 
 @pytest.mark.gate
 def test_a_failed_start_stops_only_its_own_processes(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert operate.main(["up", f"root={root}", *SMALL]) == 0
+    assert main(["cluster", "up", f"--root={root}", *SMALL]) == 0
     cluster = Cluster.load(root)
     manager, server = cluster.shape.nodes()
     cluster.kill(server)
     cluster.wipe(server)
     cluster.directory(server).write_text("no directory")
     capsys.readouterr()
-    assert operate.main(["up", f"root={root}"]) == 1
+    assert main(["cluster", "up", f"--root={root}"]) == 1
     said = capsys.readouterr()
     assert said.out == "the cluster exists already: partitions=1 rf=0 managers=1; started again: s0\n"
     assert f"stopped the nodes that were started (s0); the others still run in {root}\n" in said.err
@@ -270,7 +269,7 @@ COMMANDS = (["status"], ["kill-node", "s0.0"], ["start-node", "s0.0"], ["down"],
 def test_a_missing_cluster_is_reported_with_a_hint(
     root: Path, words: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert operate.main([*words, f"root={root}"]) == 1
+    assert main(["cluster", *words, f"--root={root}"]) == 1
     assert capsys.readouterr().err == (
         f"madkv cluster: there is no cluster in {root}: start one with `up`, or name the root of another one\n"
     )
@@ -281,37 +280,29 @@ def test_a_missing_cluster_is_reported_with_a_hint(
 @pytest.mark.parametrize("words", [["up"], *COMMANDS], ids=lambda words: words[0])
 def test_a_file_is_refused_as_the_root(root: Path, words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     root.write_text("years of work")
-    assert operate.main([*words, f"root={root}"]) == 1
+    assert main(["cluster", *words, f"--root={root}"]) == 1
     assert capsys.readouterr().err == f"madkv cluster: {root} is a file: the root of a cluster is a directory\n"
     assert root.read_text() == "years of work"
 
 
-@pytest.mark.gate
-def test_help_shows_options_in_recipe_syntax(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit):
-        operate.main(["up", "--help"])
-    said = capsys.readouterr().out
-    assert "  root=DIR" in said and "[partitions=N]" in said and "  http=yes|no " in said and "--root" not in said
-
-
 def rows(said: str) -> list[list[str]]:
     """Return the node names and roles in a status table."""
-    return [line.split()[:2] for line in said.splitlines() if line[:2] in ("m.", "m ", "s0")]
+    return [line.split()[:2] for line in said.splitlines() if re.match(r"(m|s0)(\.\d)?  ", line)]
 
 
 @pytest.mark.gate
 def test_status_works_from_manager_addresses(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
-    assert operate.main(["status", f"root={cluster.root}"]) == 0
+    assert main(["cluster", "status", f"--root={cluster.root}"]) == 0
     with_pids = capsys.readouterr().out
-    assert operate.main(["status", f"managers={cluster.address}"]) == 0
+    assert main(["status", f"--managers={cluster.address}"]) == 0
     said = capsys.readouterr().out
     assert rows(said) == rows(with_pids) and len(rows(said)) == 4
     assert all(line.endswith(f"  {__version__}") for line in said.splitlines()[1:5]), said
-    assert said.splitlines()[-1] == f"clients: .venv/bin/madkv shell --managers {cluster.address}"
+    assert with_pids.splitlines()[-1] == f"clients: .venv/bin/madkv shell --managers {cluster.address}"
     assert "unwell" not in said
     node = parse_node("s0.2")
     cluster.pause(node)
-    assert operate.main(["status", f"managers={cluster.address}"]) == 1
+    assert main(["status", f"--managers={cluster.address}"]) == 1
     said = capsys.readouterr().out
     assert ["s0.2", "silent"] in rows(said) and "unwell: s0.2 does not answer\n" in said
     cluster.resume(node)
@@ -328,8 +319,8 @@ def test_wrong_manager_addresses_are_a_one_line_error(cluster: Cluster, capsys: 
         ("", "managers: at least one address is needed"),
         ("non:sense", "managers: 'non:sense' is not an address"),
     ):
-        assert operate.main(["status", f"managers={managers}"]) == 1
-        assert capsys.readouterr().err.startswith(f"madkv cluster: {why}")
+        assert main(["status", f"--managers={managers}"]) == 2
+        assert capsys.readouterr().err.startswith(f"madkv status: {why}")
 
 
 @pytest.mark.gate
@@ -390,9 +381,9 @@ def test_a_disk_needed_for_quorum_is_not_replaced(cluster: Cluster, capsys: pyte
     cluster.kill(down)
     cluster.wait_until(lambda: cluster.leader("s0") is not None, "a leader")
     before = cluster.pid(asked), sorted(cluster.directory(asked).iterdir())
-    assert operate.main(["replace-disk", "s0.0", f"root={cluster.root}"]) == 1
+    assert main(["cluster", "replace-disk", "s0.0", f"--root={cluster.root}"]) == 1
     assert capsys.readouterr().err == f"madkv cluster: group s0 needs s0.0: {ONLY.format('s0.2')}\n"
-    assert operate.main(["replace-disk", "m.0", f"root={cluster.root}"]) == 1
+    assert main(["cluster", "replace-disk", "m.0", f"--root={cluster.root}"]) == 1
     assert capsys.readouterr().err == (
         "madkv cluster: group m needs m.0: there is no other replica to get its data from\n"
     )
@@ -402,7 +393,7 @@ def test_a_disk_needed_for_quorum_is_not_replaced(cluster: Cluster, capsys: pyte
         f"madkv replace-disk: group s0 needs s0.0: {ONLY.format('s0.2')}\n",
     )
     assert (cluster.pid(asked), sorted(cluster.directory(asked).iterdir())) == before
-    assert operate.main(["status", f"managers={cluster.address}"]) == 1
+    assert main(["status", f"--managers={cluster.address}"]) == 1
     assert "given up" not in capsys.readouterr().out
     cluster.start(down)
     cluster.wait_until_caught_up(down)
@@ -416,12 +407,12 @@ def test_a_disk_not_needed_for_quorum_is_replaced(cluster: Cluster, capsys: pyte
     leader = wait_until(lambda: cluster.leader("s0"))
     other = next(node for node in cluster.shape.nodes("s0") if node != leader)
     for node in (leader, other):
-        assert operate.main(["replace-disk", str(node), f"root={cluster.root}"]) == 0
+        assert main(["cluster", "replace-disk", str(node), f"--root={cluster.root}"]) == 0
         assert capsys.readouterr().out.splitlines() == [
             f"the disk of {node} is retired; waiting until the new one has caught up",
             f"{node} has caught up on an empty disk",
         ]
-        assert operate.main(["status", f"root={cluster.root}"]) == 0, capsys.readouterr().out
+        assert main(["cluster", "status", f"--root={cluster.root}"]) == 0, capsys.readouterr().out
         capsys.readouterr()
 
 
@@ -438,7 +429,7 @@ def test_a_replacement_waits_for_a_follower_that_has_just_returned(tmp_path, cap
         cluster.kill(lost)
         try:
             if is_local:
-                status = operate.main(["replace-disk", str(lost), f"root={cluster.root}"])
+                status = main(["cluster", "replace-disk", str(lost), f"--root={cluster.root}"])
             else:
                 status = replace_disk(str(lost), cluster.address)
         finally:
