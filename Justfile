@@ -68,3 +68,9 @@ demo *options:
 [positional-arguments]
 test *options:
     @exec {{ python }} --with={{ if options =~ 'full[= ]yes' { "peers" } else { "dev" } }} -m tools.check "$@"
+
+# run the gate's tests, and fail if they run less than 90 % of the product's lines (ten minutes)
+[no-exit-message]
+[positional-arguments]
+coverage *options:
+    @exec {{ python }} --with=dev -m tools.check fast=yes coverage=yes --stage=test,integration "$@"

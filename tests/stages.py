@@ -14,14 +14,13 @@ DEFAULT = "test"
 GATE = "integration"
 DEEP = {
     "runbooks": ("containers/", "e2e/test_deployment.py", "e2e/test_machine.py", "e2e/test_reached.py"),
-    "faults": ("commands/test_fresh_clone.py::test_the_fault_run",),
-    "commands": ("commands/", "site/", "test_installed.py"),
     "tooling": ("bench/", "exercises/", "mutations/", "tools/", "simulation/test_lab", "simulation/test_lessons.py"),
     "stress": (
         "raft/",
         "simulation/",
         "client/test_controllers_under_faults.py",
         "client/test_stress.py",
+        "commands/test_fresh_clone.py::test_the_fault_run",
         "contrib/celery/test_faults.py",
         "e2e/test_flooded_ports.py",
         "e2e/test_followers_under_faults.py",
@@ -30,6 +29,7 @@ DEEP = {
         "gateway/test_tools.py",
         "server/test_overload.py",
     ),
+    "commands": ("commands/", "site/", "test_installed.py"),
     "releases": ("released/", "examples/", "e2e/test_upgrade"),
     "features": ("",),
 }

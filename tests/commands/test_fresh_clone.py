@@ -1,6 +1,6 @@
 """Runs every recipe and documented command in a fresh clone that has only the declared package set installed.
 
-`--stage=faults` selects the recipes that inject faults, and `--stage=commands` all other commands.
+`--stage=stress` selects the recipes that inject faults, and `--stage=commands` all other commands.
 """
 
 import os
