@@ -12,6 +12,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 from madkv.trial_cluster.interrupts import interrupt_on_terminate
@@ -19,7 +20,7 @@ from tools.common.entry_point import run_tool
 from tools.common.options import Parser
 from tools.common.transcript import Progress, duration
 from tools.mutations.catalogue import Entry, entries
-from tools.mutations.mutation import CheckError, Verdict, cancel_checks, copy_project
+from tools.mutations.mutation import CheckError, MutationSuite, Verdict, cancel_checks, copy_project
 
 
 def choose(parts: Sequence[str]) -> list[str]:
@@ -34,6 +35,16 @@ def choose(parts: Sequence[str]) -> list[str]:
     return [name for name in titles if name in chosen or not parts]
 
 
+@contextmanager
+def _borrowed(copies: queue.SimpleQueue[Path]) -> Iterator[Path]:
+    """Lend out a copy of the project that no other thread uses."""
+    copy = copies.get()
+    try:
+        yield copy
+    finally:
+        copies.put(copy)
+
+
 def verdicts(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
     """Yield the verdict for each mutation in order, running one per core."""
     cores = os.cpu_count() or 1
@@ -45,28 +56,28 @@ def verdicts(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
             copy.mkdir()
             copy_project(copy)
             copies.put(copy)
-        progress.show(f"{len(chosen)} mutations; running the baseline tests first, to estimate the duration")
-        started = time.monotonic()
-        for each in {entry[0].name: entry[0] for entry in chosen}.values():
-            if failed := each.run_tests(Path(directory) / "0"):
-                raise CheckError(f"fails without any mutation: {failed}")
-        seconds_each = (time.monotonic() - started) / len({entry[0].name for entry in chosen})
-        progress.show(f"{len(chosen)} mutations, about {duration(seconds_each * len(chosen) / cores)}")
-        started = time.monotonic()
+
+        def check_baseline(suite: MutationSuite) -> None:
+            with _borrowed(copies) as copy:
+                if failed := suite.run_tests(copy):
+                    raise CheckError(f"fails without any mutation: {failed}")
 
         def judge(entry: Entry) -> Verdict:
             nonlocal done
-            copy = copies.get()
-            try:
-                return entry[0].judge(copy, entry[1])
-            finally:
-                copies.put(copy)
-                done += 1
-                left = duration((time.monotonic() - started) / done * (len(chosen) - done))
-                progress.show(f"{done} of {len(chosen)} mutations done, about {left} left; last: {entry[1][0]}")
+            suite, mutation = entry
+            with _borrowed(copies) as copy:
+                verdict = suite.judge(copy, mutation)
+            done += 1
+            left = duration((time.monotonic() - started) / done * (len(chosen) - done))
+            progress.show(f"{done} of {len(chosen)} mutations done, about {left} left; last: {mutation[0]}")
+            return verdict
 
+        suites = {suite.name: suite for suite, _ in chosen}
+        progress.show(f"{len(chosen)} mutations; running their tests on the unmodified code first")
         with ThreadPoolExecutor(cores) as pool:
             try:
+                list(pool.map(check_baseline, suites.values()))
+                started = time.monotonic()
                 yield from pool.map(judge, chosen)
             except BaseException:
                 cancel_checks()

@@ -17,7 +17,6 @@ ROOT = Path(__file__).resolve().parents[2]
 DOES_NOT_FIT = "DOES NOT FIT THE CODE ANY MORE"
 TESTS_SECONDS_MAX = 600
 SEARCH_SECONDS_MAX = 1800
-FAILURES_MAX = 2
 SEEDS = 2000
 REASON_CHARACTERS_MAX = 90
 FAILED_TEST = r"^(?:FAILED|ERROR) tests/(?:\w+/)?test_(\w+)\.py::(?:(\w+)::)?(\w+(?:\[\S+\])?)"
@@ -86,7 +85,7 @@ class MutationSuite:
         return Verdict(caught_by)
 
     def run_tests(self, copy: Path) -> str:
-        """Return the tests that fail in a copy of the project."""
+        """Return the first test that fails in a copy of the project, or ""."""
         return next((found for found in (step(copy) for step in self.tests) if found), "")
 
 
@@ -119,19 +118,18 @@ def copy_project(to: Path) -> None:
 
 
 def tests(*arguments: str) -> Step:
-    """Return a step that runs pytest and names the first failing tests."""
+    """Return a step that runs pytest and names the first failing test."""
 
     def step(copy: Path) -> str:
-        options = ("-q", "-p", "no:cacheprovider", "--tb=no", f"--maxfail={FAILURES_MAX}", "--stage=all")
+        options = ("-q", "-p", "no:cacheprovider", "--tb=no", "--exitfirst", "--stage=all")
         output = _run(copy, "pytest", *options, *arguments, seconds_max=TESTS_SECONDS_MAX)
         if output is None:
             return ""
-        failed = re.findall(FAILED_TEST, output, re.M)
-        if not failed:
+        failed = re.search(FAILED_TEST, output, re.M)
+        if failed is None:
             raise CheckError(output)
-        return ", ".join(
-            f"{file}.{case if test == 'runTest' else test.removeprefix('test_')}" for file, case, test in failed
-        )
+        file, case, test = failed.groups()
+        return f"{file}.{case if test == 'runTest' else test.removeprefix('test_')}"
 
     return step
 
