@@ -5,13 +5,14 @@ loss may *tear* the file. So the front log has two small files, which take turns
 that of the previous commit. The file that is not being written therefore has everything that has been acknowledged.
 
 The records are numbered. The data file stores the last number that it has absorbed, and only later records count. While
-it stores none, there is no front log, and any such files are left over.
+it stores none, there is no front log, and any such files are left over. front_recovery.py says what a crash can leave.
 """
 
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
+from time import monotonic
 from typing import Any
 
 import lmdb
@@ -20,9 +21,11 @@ from lmdb.verify import VerifyError, verify
 from madkv.limits import KIB, MIB
 from madkv.raft.messages import Entry, EntryKind
 from madkv.storage.directory.directory import FRONT_FILES, sync_directory
-from madkv.storage.environment import LIBRARY, Unavailable
+from madkv.storage.environment import ERRORS_OF_DAMAGE, LIBRARY, Unavailable
 from madkv.storage.files import free_bytes, length, reserve
+from madkv.storage.front_recovery import FrontFile
 from madkv.storage.records import Damaged, StoreFailed, seal, unseal
+from madkv.storage.trees import PageFile, Tree
 from madkv.system.os_errors import reason
 
 RECORD_BYTES_MAX = 128 * KIB
@@ -32,6 +35,8 @@ HELD_BYTES_MAX = 256 * KIB
 FILE_BYTES = 1 * MIB
 FREE_BYTES_MIN = 128 * MIB
 """A disk with less free space gets no front log."""
+CACHED_SECONDS = 1.0
+"""For this long after they were read, the files are assumed to be in the page cache."""
 NUMBER_BYTES = 8
 _ENTRY = struct.Struct(">QQBI")  # index, term, kind, length
 
@@ -39,18 +44,19 @@ _ENTRY = struct.Struct(">QQBI")  # index, term, kind, length
 class FrontLog:
     """A directory's front log. Its methods may run on any thread, one at a time."""
 
-    def __init__(self, directory: Path, absorbed: int | None) -> None:
-        """Recover the entries after the number that the data file stores. Raises like `recover`."""
+    def __init__(self, directory: Path, absorbed: int | None, entries: list[Entry]) -> None:
+        """Continue after the number that the data file stores, with the entries that were recovered after it."""
         self._directory = directory
         self._environments: list[Any] = []
         self._turn = 0
         self._previous: tuple[bytes, bytes] | None = None
         self._outdated: set[int] = set()  # the files that have only absorbed records
         self._room_bytes = 0
+        self._cached_until = 0.0
         self._number = absorbed or 0
         self.is_announced = absorbed is not None
         """Whether the data file may store a number. The files must stay then, even if that commit has failed."""
-        self.entries = [] if absorbed is None else recover(directory, absorbed)
+        self.entries = entries
         """Those that the data file lacks. This list only grows, until `absorbed` replaces it."""
 
     @property
@@ -80,9 +86,14 @@ class FrontLog:
             self.close()
 
     def append(self, entries: Sequence[Entry]) -> bool:
-        """Make entries durable. Return False if the data file must take them instead. Raises StoreFailed."""
+        """Make entries durable. Return False if the data file must take them instead.
+
+        Raises Damaged or StoreFailed.
+        """
         size_bytes = sum([entry.size_bytes for entry in entries])
         if size_bytes > min(self._room_bytes, RECORD_BYTES_MAX):
+            return False
+        if self._turn in self._outdated and not self._load_files():
             return False
         self._number += 1
         key, environment = self._number.to_bytes(NUMBER_BYTES), self._environments[self._turn]
@@ -102,6 +113,20 @@ class FrontLog:
         self._turn, self._previous = 1 - self._turn, record
         self._room_bytes -= size_bytes
         self.entries += entries
+        return True
+
+    def _load_files(self) -> bool:
+        """Bring the files into the page cache, and return whether that has worked. Raises Damaged.
+
+        They may have left it while the store was idle. LMDB reads through a memory map, where a bad sector is a SIGBUS.
+        """
+        if monotonic() >= self._cached_until:
+            try:
+                for name in FRONT_FILES:
+                    _load(self._directory / name)
+            except OSError:
+                return False
+            self._cached_until = monotonic() + CACHED_SECONDS
         return True
 
     def _sync(self, environment: Any) -> None:
@@ -130,36 +155,61 @@ class FrontLog:
             (self._directory / name).unlink(missing_ok=True)
 
 
-def recover(directory: Path, absorbed: int, names: Sequence[str] = FRONT_FILES) -> list[Entry]:
-    """Return the entries in the records after this number, without changing any file. Raises Damaged or Unavailable.
+def read_files(directory: Path) -> list[FrontFile]:
+    """Read both files. Raises like `read_file`."""
+    return [read_file(directory / name) for name in FRONT_FILES]
 
-    With only one of the `names`, the last record may be missing.
+
+def read_file(path: Path) -> FrontFile:
+    """Return the intact records of a file, without changing it. LMDB is not used, since it may crash at a torn page.
+
+    Raises Damaged if the file is missing, truncated or on a bad sector, and Unavailable after other errors.
     """
-    found = [_records_in(directory / name) for name in names]
-    if all(each is None for each in found):
-        raise Damaged(f"both {' and '.join(FRONT_FILES)} are damaged: the last writes may be lost")
-    records = {number: data for each in found if each for number, data in each.items() if number > absorbed}
-    if records and max(records) != absorbed + len(records):
-        raise Damaged(f"{' and '.join(FRONT_FILES)} do not continue the data file: a commit is missing")
-    return [entry for number in sorted(records) for entry in _decode(records[number])]
+    try:
+        _load(path)
+        return _parse(path)
+    except OSError as error:
+        raise Unavailable(f"{path} cannot be read: {reason(error, path)}") from None
 
 
-def _records_in(path: Path) -> dict[int, bytes] | None:
-    """Return a file's records by their numbers, or None if it is torn."""
+def _load(path: Path) -> None:
+    """Read every sector of a file. Raises Damaged, or OSError if the file is not to blame."""
     try:
         if length(path) < FILE_BYTES:
             raise Damaged(f"{path.name} is missing or truncated: unless it is put back, the last writes may be lost")
-        if verify(str(path), subdir=False):  # type: ignore[no-untyped-call]  # LMDB itself could crash.
-            return None
-        with closing(_open(path, readonly=True)) as environment, environment.begin() as txn, suppress(Damaged):
-            return {int.from_bytes(key): unseal(key, record) for key, record in txn.cursor()}
+        with path.open("rb") as file:
+            file.read(FILE_BYTES)
+    except OSError as error:
+        if error.errno not in ERRORS_OF_DAMAGE:
+            raise
+        raise Damaged(f"{path.name} cannot be read ({error.strerror}): the last writes may be lost") from None
+
+
+def _parse(path: Path) -> FrontFile:
+    try:
+        is_torn = bool(verify(str(path), subdir=False))  # type: ignore[no-untyped-call]
     except VerifyError:
-        pass
-    except OSError as error:  # Neither of these errors is a sign of a torn file.
-        raise Unavailable(f"{path} cannot be read: {reason(error, path)}") from None
-    except lmdb.Error as error:
-        raise Unavailable(f"{path} cannot be read: {error}") from None
-    return None
+        is_torn = True
+    records: dict[int, list[Entry]] = {}
+    with suppress(Damaged), closing(PageFile(path)) as file:  # If both meta pages are damaged, `verify` has noticed.
+        last, *earlier = file.commits()
+        records = _intact_records(file, last.tables)
+        if len(records) != last.tables.entries:
+            is_torn = True
+        # A flipped bit in a commit's number can make the last commit look like the earlier one.
+        for commit in earlier:
+            records |= _intact_records(file, commit.tables)
+    return FrontFile(path.name, records, is_torn)
+
+
+def _intact_records(file: PageFile, tree: Tree) -> dict[int, list[Entry]]:
+    records = {}
+    for found in file.walk(tree):
+        if not isinstance(found, Damaged):
+            key, record = found
+            with suppress(Damaged):
+                records[int.from_bytes(key)] = list(_decode(unseal(key, record)))
+    return records
 
 
 def _open(path: Path, **options: Any) -> Any:

@@ -4,12 +4,17 @@ test_crash.py tears its commits.
 """
 
 import errno
+import math
+import mmap
 import shutil
 from contextlib import closing
+from itertools import product
+from pathlib import Path
 
 import pytest
 
 from madkv.levels import FLOOR, LATEST
+from madkv.operate.check import lines
 from madkv.operate.compact import open_store
 from madkv.raft.messages import HardState
 from madkv.storage import front_log
@@ -18,11 +23,14 @@ from madkv.storage.data_file import DataFile
 from madkv.storage.directory.directory import DATA_FILE, FRONT_FILES, Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.environment import Unavailable
+from madkv.storage.front_recovery import EARLIER_TEAR
+from madkv.storage.meta_table import FRONT_KEY
 from madkv.storage.offline import compaction
 from madkv.storage.offline.salvaged import SalvagedStore
 from madkv.storage.records import Damaged, DiskFull, StoreFailed
 from tests.storage.tables import report_of
 from tools.fixtures.stores import commit, configuration, entries, entry, log_of
+from tools.storage.front_flips import count_outcomes
 
 LAST = 6
 
@@ -196,3 +204,147 @@ def test_no_commit_follows_a_failed_sync(store, monkeypatch):
         commit(store, Batch(entries=entries(LAST + 1, LAST + 1)))
     with pytest.raises(StoreFailed, match="an earlier commit failed"):
         commit(store, Batch(entries=entries(LAST + 1, LAST + 1)))
+
+
+# --- Damage -----------------------------------------------------------------------------------------------------------
+
+LATEST_WRITE = entry(LAST + 1, payload=b"the latest write")
+
+
+def flip(path, text):
+    data = path.read_bytes()
+    assert text in data
+    path.write_bytes(data.replace(text, bytes([text[0] ^ 1]) + text[1:]))
+
+
+def newer_file(directory):
+    (path,) = [directory / name for name in FRONT_FILES if LATEST_WRITE.payload in (directory / name).read_bytes()]
+    return path
+
+
+@pytest.fixture
+def with_latest(store, tmp_path):
+    commit(store, Batch(entries=(LATEST_WRITE,)))
+    return copy_of(tmp_path)
+
+
+@pytest.fixture
+def torn(with_latest):
+    flip(newer_file(with_latest), LATEST_WRITE.payload)
+    return with_latest
+
+
+def doubts(path):
+    with closing(open_store(path)) as store:
+        return store.doubts_log
+
+
+def test_a_check_a_salvage_and_a_start_name_a_torn_file_and_what_may_be_lost(with_latest, caplog):
+    path = newer_file(with_latest)
+    flip(path, LATEST_WRITE.payload)
+    *_, note, _, verdict = lines(with_latest, report_of(with_latest))
+    assert f"{path.name} is torn" in note and "lost the writes of its last commit" in note
+    assert verdict.endswith("sound, unless its torn front file was damaged")
+    with closing(SalvagedStore(with_latest / DATA_FILE)) as store:
+        assert store.doubts == [f"{path.name} is torn, so its last commit may be lost"]
+    assert recovered(with_latest) == list(entries(1, LAST))
+    assert caplog.messages == [f"{with_latest}: {note.removeprefix('note: ')}"]
+
+
+def test_the_intact_records_of_a_damaged_file_count(with_latest, caplog):
+    flip(newer_file(with_latest), entry(LAST).payload)
+    assert salvaged(with_latest) == recovered(with_latest) == [*entries(1, LAST), LATEST_WRITE]
+    assert "nothing is lost" in caplog.text and not doubts(with_latest)
+
+
+def test_a_salvage_takes_the_intact_records_of_two_damaged_files(with_latest):
+    for name, index in zip(FRONT_FILES, (3, 4), strict=True):
+        flip(with_latest / name, entry(index).payload)
+    assert salvaged(with_latest) == [*entries(1, LAST), LATEST_WRITE]
+
+
+def test_no_flipped_bit_loses_a_write_in_silence():
+    counts = count_outcomes(500, seed=1)
+    assert counts["intact"] and counts["doubted"] and not counts["silent"]
+
+
+def test_a_flipped_bit_in_the_number_of_a_commit_loses_nothing(with_latest):
+    """LMDB would take the file's earlier commit for its last, and its pages would be sound."""
+    path = newer_file(with_latest)
+    data = path.read_bytes()
+    number_at = 144
+    for page, bit in product((0, 1), range(4)):
+        flipped = bytearray(data)
+        flipped[page * mmap.PAGESIZE + number_at] ^= 1 << bit
+        path.write_bytes(flipped)
+        assert salvaged(with_latest)[-1] == LATEST_WRITE
+
+
+def test_the_doubt_survives_restarts_and_a_compaction_until_it_is_ended(torn):
+    assert doubts(torn) and not has_files(torn)
+    with closing(open_store(torn)) as store:
+        compaction.compact(store, torn, lambda done, total: None)
+    assert report_of(torn).notes == [EARLIER_TEAR] and not report_of(torn).damage
+    with closing(open_store(torn)) as store:
+        assert store.doubts_log
+        store.end_doubt()
+        commit(store, Batch(HardState(2)))
+    assert not doubts(torn)
+
+
+def test_a_torn_file_stays_until_the_doubt_is_recorded(torn, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Directory, "record_doubt", full)
+        with closing(open_store(torn)) as store, pytest.raises(DiskFull):
+            commit(store, Batch(HardState(2)))
+    assert has_files(torn) and doubts(torn)
+
+
+def test_a_rebuilt_replica_has_no_doubt(torn):
+    assert doubts(torn)
+    with closing(Directory(torn, "c", "s0.0", bytes(16))) as directory:
+        directory.renew(b"n" * 16)
+        assert not directory.identity.doubts_log
+
+
+def test_a_salvage_uses_the_files_although_their_number_is_lost(crashed):
+    flip(crashed / DATA_FILE, FRONT_KEY)
+    assert salvaged(crashed) == list(entries(1, LAST))
+
+
+def test_without_their_number_a_salvage_still_omits_entries_that_were_removed(store, tmp_path):
+    commit(store, Batch(HardState(2), entries(3, 3, term=2)))
+    flip((crashed := copy_of(tmp_path)) / DATA_FILE, FRONT_KEY)
+    assert [each.term for each in salvaged(crashed)] == [1, 1, 2]
+
+
+@pytest.fixture
+def bad_sector(monkeypatch):
+    """Return a function after which the disk cannot read the first front file."""
+    real_open = Path.open
+
+    def failing_open(path, *arguments, **named):
+        if path.name == FRONT_FILES[0]:
+            raise OSError(errno.EIO, "Input/output error")
+        return real_open(path, *arguments, **named)
+
+    return lambda: monkeypatch.setattr(Path, "open", failing_open)
+
+
+def test_an_unreadable_file_is_damage(crashed, bad_sector):
+    bad_sector()
+    with pytest.raises(Damaged, match=r"front\.0\.mdb cannot be read \(Input/output error\)"):
+        open_store(crashed)
+    assert "front.0.mdb cannot be read" in str(report_of(crashed).damage)
+
+
+def test_after_a_pause_a_commit_reads_the_files_before_lmdb_maps_their_pages(store, bad_sector, monkeypatch):
+    commit(store, Batch())
+    assert not store.has_front_entries
+    monkeypatch.setattr(front_log, "monotonic", lambda: math.inf)
+    bad_sector()
+    with pytest.raises(Damaged, match=r"front\.0\.mdb cannot be read"):
+        commit(store, Batch(entries=(LATEST_WRITE,)))

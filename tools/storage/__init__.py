@@ -1,5 +1,5 @@
-"""Crash tests and benchmarks of the LMDB store.
+"""Crash tests of the LMDB store.
 
 `workload` defines the steps and the expected state. `crash` (power loss), `kill` (SIGKILL) and `flips` (bit rot) check
-a store against it, and `measure` checks performance bounds.
+a store against it. `front_flips` damages a front log.
 """
