@@ -52,6 +52,8 @@ class Bounds:
     """The limit on the size of the committed entries in one Ready."""
     tail_bytes_kept: int = 8 * MIB
     """The size of the in-memory cache of recently persisted entries. The cache may temporarily be a quarter larger."""
+    doubt_ticks: int = 100 * ELECTION_TICKS
+    """How long a replica that doubts its log holds up an election for a silent voter: a minute. See doubt.py."""
 
 
 DEFAULT_BOUNDS = Bounds()

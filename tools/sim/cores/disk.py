@@ -15,6 +15,9 @@ class Disk:
         self.snapshot_term = 0
         self.base = configuration
         self.state = bytes(32)
+        self.doubts_log = False
+        self.last_append: tuple[Entry, ...] = ()
+        """The entries of the last commit, if that went to the front log."""
 
     @property
     def last_index(self) -> int:
@@ -42,6 +45,8 @@ class Disk:
 
     def write(self, persist: Persist) -> None:
         """Apply a Persist to the disk."""
+        is_append = persist.hard_state is None and persist.entries[0].index > self.last_index
+        self.last_append = persist.entries if is_append else ()
         if persist.hard_state is not None:
             self.hard_state = persist.hard_state
         if persist.entries:
@@ -51,8 +56,15 @@ class Disk:
             assert persist.entries[0].index == self.last_index + 1
             self.log += persist.entries
 
+    def lose_last_append(self) -> None:
+        """Tear or damage the newer front file."""
+        del self.log[len(self.log) - len(self.last_append) :]
+        self.last_append = ()
+        self.doubts_log = True
+
     def compact(self, index: int, state: bytes) -> None:
         """Take a snapshot at `index`, and delete the log up to it."""
+        self.last_append = ()
         term = self.term_of(index)
         assert term is not None
         self.base = [each for at, each in self.configurations() if at <= index][-1]
@@ -61,6 +73,7 @@ class Disk:
 
     def install(self, chunk: SnapshotChunk, state: bytes) -> None:
         """Install a snapshot. Retain the later entries if the log contains its last entry (section 7)."""
+        self.last_append = ()
         if self.term_of(chunk.last_index) == chunk.last_term:
             del self.log[: chunk.last_index - self.snapshot_index]
         else:

@@ -57,7 +57,8 @@ class Node:
         self.group = group
         self.disk = disk
         configurations = disk.configurations()
-        self.core = RaftCore(who, disk, disk.hard_state, configurations, disk.snapshot_index, group.draw, group.bounds)
+        stored = disk.hard_state, configurations, disk.snapshot_index
+        self.core = RaftCore(who, disk, *stored, group.draw, group.bounds, doubts_log=disk.doubts_log)
         self.state = disk.state
         self.states = {disk.snapshot_index: disk.state}
         self.writing: Persist | None = None
@@ -145,6 +146,8 @@ class Node:
     def tick(self) -> None:
         """Advance by one tick. Retransmit unacknowledged snapshot chunks, and eventually abort their stream."""
         self.core.tick()
+        if self.core.doubt is None:
+            self.disk.doubts_log = False
         self.check()
         for to, stream in list(self.streams.items()):
             progress = self.core.progress.get(to)

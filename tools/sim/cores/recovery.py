@@ -17,9 +17,12 @@ TICKS_MAX = 12 * ELECTION + 3 * SLOW_TICKS_MAX
 Reaches = Callable[[Message], bool]
 
 
-def check_recovery(group: CoreGroup, rng: Random) -> None:
-    """Check that the group serves, and catches all members up. Some runs test further situations."""
-    if rng.random() < 0.5:
+def check_recovery(group: CoreGroup, rng: Random, *, needs_all: bool = False) -> None:
+    """Check that the group serves, and catches all members up. Some runs test further situations.
+
+    `needs_all` says that a disk has lost entries, which a mere majority may be unable to recover.
+    """
+    if rng.random() < 0.5 and not needs_all:
         _serve_with_a_majority(group, rng)
     leader = _serve(group, (), lambda message: True)
     for peer, progress in leader.core.progress.items():

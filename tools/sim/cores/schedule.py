@@ -22,6 +22,8 @@ STEPS = 200, 300, 300, 600
 ELECTION_ROUNDS = 5
 """An election takes this many rounds of disk commits and deliveries."""
 SMOOTH_ROUNDS = 4
+DOUBT_TICKS = 400
+"""More ticks than a schedule's faults last."""
 REORDER_WINDOW = 20
 """Each delivery picks from this many of the oldest messages."""
 MUST_HAPPEN = tuple(
@@ -38,6 +40,7 @@ MUST_HAPPEN = tuple(
             "transfers",
             "overlaps",
         ),
+        *("torn commits", "damaged commits"),
         *("changes", "joint changes", "truncations", "compactions", "snapshots installed"),
     )
 )
@@ -64,6 +67,7 @@ class Schedule:
         self._blocked: set[tuple[Member, Member]] = set()
         self._stalled: set[Member] = set()
         self._delayed: list[Message] = []
+        self._damaged: Member | None = None  # Damage is to at most one disk.
         self._requests = self._faults = 0
 
     def run(self, seed: int) -> Outcome:
@@ -75,7 +79,10 @@ class Schedule:
             act()
         self._heal()
         self._resume()
-        check_recovery(self.group, rng)
+        is_damaged = self._damaged is not None and self.group.nodes[self._damaged].disk.doubts_log
+        if is_damaged:
+            self._replace_leaders()
+        check_recovery(self.group, rng, needs_all=is_damaged)
         counts = Counter({f"schedule: {kind}": number for kind, number in self._counts.items() if number})
         return Outcome(seed, self._requests, self._faults, counts)
 
@@ -83,6 +90,7 @@ class Schedule:
         rng = self._rng
         faults = {
             self._restart: 1.5,
+            self._damage_a_commit: 1.5,
             self._partition: 1.5,
             self._stall_a_disk: 1,
             self._delay_a_message: 1,
@@ -120,7 +128,8 @@ class Schedule:
     def _after(self, node: Node) -> None:
         """Check a node, and move its messages into the network."""
         node.check()
-        assert not node.core.lost_index, "an intact disk was mistaken for a rolled-back one"
+        is_intact = node.core.member != self._damaged
+        assert not (is_intact and node.core.lost_index), "an intact disk was mistaken for a rolled-back one"
         self.group.network += node.drain()
         self.group.history.check([node.core])
 
@@ -281,8 +290,36 @@ class Schedule:
         self._note("restarts", node, "loses power")
         if node.writing is not None and self._rng.random() < 0.5:
             node.disk.write(node.writing)
+            if node.disk.last_append and self._rng.random() < 0.5:
+                self._note("torn commits", node, "has torn its last commit")
+                node.disk.lose_last_append()
+        self._start_again(node)
+
+    def _start_again(self, node: Node) -> None:
+        node.disk.last_append = ()  # A start absorbs the front log.
         self._stalled.discard(node.core.member)
         self.group.restart(node.core.member.replica)
+
+    def _damage_a_commit(self) -> None:
+        """Let a node lose its last commit, of which another voter must have a copy. Often let an election follow."""
+        node = self._any()
+        voter_sets = [voters for _, each in node.core.configurations for voters in each.voter_sets]
+        if self._damaged is not None or not node.disk.last_append or min(map(len, voter_sets)) < 2:
+            return
+        who = self._damaged = node.core.member
+        self._note("damaged commits", node, "loses power, and its last commit is damaged")
+        node.disk.lose_last_append()
+        for messages in self.group.network, self._delayed:  # They would not outlive the restart of a machine.
+            messages[:] = [message for message in messages if who not in (message.sender, message.to)]
+        self._start_again(node)
+        if self._rng.random() < 0.7:
+            self._hold_election(self._node())
+
+    def _replace_leaders(self) -> None:
+        """Restart all nodes, since a leader never resends entries that were acknowledged. A real store rebuilds."""
+        self.group.network.clear()
+        for node in [*self.group.nodes.values()]:
+            self._start_again(node)
 
     def _isolate(self, node: Node) -> None:
         self._note("partitions", node, "is isolated")
@@ -426,4 +463,5 @@ def _draw_bounds(rng: Random) -> Bounds:
         ready_entries=rng.choice((7, 100)),
         apply_bytes=rng.choice((200, 600)),
         tail_bytes_kept=rng.choice((0, 1000)),
+        doubt_ticks=DOUBT_TICKS,
     )

@@ -10,6 +10,7 @@ class Durable(Protocol):
     """What a replica would find after a power loss."""
 
     hard_state: HardState
+    doubts_log: bool
 
     @property
     def snapshot_index(self) -> int:

@@ -27,6 +27,7 @@ from madkv.raft.messages import (
     VoteReply,
 )
 from tools.sim.rules.disks import Durable, is_on_disk, missing_on_disk
+from tools.sim.rules.doubts import Witnesses
 from tools.sim.rules.prefixes import Prefix, is_majority, majorities_overlap, names
 from tools.sim.rules.rule import Rule, RuleViolation
 
@@ -77,6 +78,10 @@ class _Record:
     """The index and term of the last entry that it has acknowledged in that term."""
     eligible: set[tuple[Member, int]] = attrs.Factory(set)
     """The candidates whose logs were up-to-date when they asked, with the terms of their elections."""
+    witnesses: Witnesses | None = None
+    """Set from a start with a torn front file until it accepts an Append or leads, even if it restarts meanwhile."""
+    unvouched: set[tuple[Member, int]] = attrs.Factory(set)
+    """Those of `eligible` for which the witnesses have never vouched."""
     blocks_election: bool = False
     """Whether an older log has asked for its PreVote since it last had a leader."""
     mismatches: set[tuple[int, int]] = attrs.Factory(set)
@@ -127,6 +132,10 @@ class Referee:
         """Instrument a core that has just been created from this disk."""
         record = self._records.setdefault(core.member, _Record(disk, Prefix.empty(core.configurations[0][1])))
         record.disk, record.term, record.commit_index = disk, core.term, core.commit_index
+        if disk.doubts_log:  # It may have lost entries, through no fault of its own.
+            record.acknowledged = 0, 0
+        if disk.doubts_log or record.witnesses is not None:
+            record.witnesses = Witnesses()
         # A sole voter can commit and flush an entry in the very step in which its process ends.
         self.commit_index = max(self.commit_index, core.commit_index)
         core.step = partial(self._step, core, record, core.step)  # type: ignore[method-assign]
@@ -186,9 +195,16 @@ class Referee:
         may_be_voter = core.member in log.configuration.voters or log.configuration_index > core.commit_index
         if not may_be_voter and not (record.blocks_election and core.member in log.configuration.learners):
             self._fail(Rule.CAMPAIGN, core, f"campaigns in term {core.term}, although it knows that it is no voter")
+        if not self._is_vouched_for(core, record, log.last.term, log.last.index):
+            self._fail(Rule.DOUBT, core, f"campaigns in term {core.term}, although a voter may have a longer log")
         support = record.pre_votes[core.term] | {core.member}
         if before not in record.offered_terms and not is_majority(support, log.configuration):
             self._fail(Rule.CAMPAIGN, core, f"campaigns in term {core.term} with the PreVotes of {names(support)}")
+
+    def _is_vouched_for(self, core: RaftCore, record: _Record, last_term: int, last_index: int) -> bool:
+        if record.witnesses is None:
+            return True
+        return record.witnesses.vouch_for((last_term, last_index), core, self._log_of(core).configuration)
 
     def _check_commit(self, core: RaftCore, record: _Record) -> None:
         index = record.commit_index = core.commit_index
@@ -244,6 +260,7 @@ class Referee:
                 what = f"leads term {number} with the votes of {names(voters)}"
                 self._fail(Rule.ELECTED, core, f"{what}, of the voters {names(log.configuration.voters)}")
             record.commit_index = core.commit_index
+            record.witnesses = None
             term = self._terms[number] = _Term(core.member, log, [(self._reads, log.configuration)])
         if term.leader != core.member:
             self._fail(Rule.ELECTED, core, f"acts as the leader of term {number}, which r{term.leader.replica} leads")
@@ -315,7 +332,8 @@ class Referee:
             )
         if kind in (Vote, PreVote) and core.elapsed < elapsed and not led and core.hard_state.voted_for is None:
             self._fail(Rule.TIMER, core, f"restarts its timer for r{message.sender.replica}, without voting for it")
-        is_free = core.hard_state == (message.term, None) and core.leader is None and not core.lost_index
+        trusts_log = not core.lost_index and core.doubt is None
+        is_free = core.hard_state == (message.term, None) and core.leader is None and trusts_log
         if isinstance(message, Vote) and is_free and (message.last_term, message.last_index) >= (last_term, last_index):
             self._fail(Rule.GRANT, core, f"refuses its vote to r{message.sender.replica} in term {message.term}")
         if isinstance(message, Append) and last_index >= log.first_index and log.term_of(last_index) != last_term:
@@ -330,6 +348,8 @@ class Referee:
         """Record what a message entitles its receiver to do."""
         if message.sender != core.member:
             record.newest_term_heard = max(record.newest_term_heard, message.term)
+        if record.witnesses is not None:
+            record.witnesses.note(message)
         if isinstance(message, AppendReply | HeartbeatReply):
             term = self._terms.get(message.term)
             if term is None or term.leader != core.member:
@@ -344,10 +364,17 @@ class Referee:
         elif isinstance(message, Append):
             if self._log_of(core).term_of(message.previous_index) != message.previous_term:
                 record.mismatches.add((message.term, message.previous_index))
+            else:
+                record.witnesses = None
         elif isinstance(message, Vote | PreVote):
             if (message.last_term, message.last_index) >= (core.log.last_term, core.log.last_index):
                 election = message.campaign_term if isinstance(message, PreVote) else message.term
-                record.eligible.add((message.sender, election))
+                candidacy = message.sender, election
+                if self._is_vouched_for(core, record, message.last_term, message.last_index):
+                    record.unvouched.discard(candidacy)
+                elif candidacy not in record.eligible:
+                    record.unvouched.add(candidacy)
+                record.eligible.add(candidacy)
             elif isinstance(message, PreVote):
                 record.blocks_election = True
         elif isinstance(message, VoteReply) and message.granted:
@@ -389,6 +416,9 @@ class Referee:
             self._fail(
                 Rule.UP_TO_DATE, core, f"supports r{message.to.replica} in term {election}, despite its own newer log"
             )
+        if (message.to, election) in record.unvouched:
+            what = f"supports r{message.to.replica} in term {election}, although a voter may have a longer log"
+            self._fail(Rule.DOUBT, core, what)
         if isinstance(message, VoteReply):
             self._voted(core, record, message.term, message.to)
 

@@ -13,6 +13,7 @@ class Rule(Enum):
     TIMER = "Contact with the leader restarts the election timer, and a refused candidate does not (5.2)"
     ONE_VOTE = "A replica votes for at most one candidate in a term (5.2)"
     UP_TO_DATE = "A replica supports only a candidate whose log is at least as up-to-date as its own (5.4.1)"
+    DOUBT = "A replica that may have lost entries supports only a log that the other voters' logs vouch for"
     GRANT = "A replica that has neither voted nor a leader in a term votes for an up-to-date candidate (Figure 2)"
     CAMPAIGN = "A voter, or a learner that blocks an election, campaigns only after PreVotes or an offer (diss. 9.6)"
     ELECTED = "Only a replica with the votes of a majority leads a term (5.2)"
