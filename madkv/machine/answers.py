@@ -5,7 +5,6 @@ from enum import Enum, auto
 
 import attrs
 
-from madkv.levels import FLOOR
 from madkv.model.addresses import Address
 
 
@@ -46,10 +45,11 @@ class Answer:
     """Whether a SILENT peer is a machine that has not started its nodes yet."""
     published: tuple[Address, ...] = ()
     """The addresses that the NODE's cluster publishes for its nodes."""
-    level: int = FLOOR
-    """The format level of the NODE's group."""
+    level: int = 0
+    """The format level that the NODE has applied; 0 if it reports none."""
+    may_be_too_old: bool = False
     is_too_old: bool = False
-    """Whether the NODE's version is one that this version cannot run beside."""
+    """What `madkv.model.old_nodes` makes of the NODE's status."""
 
 
 Answers = Mapping[Address, Answer]

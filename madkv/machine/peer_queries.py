@@ -13,16 +13,16 @@ from twisted.internet.interfaces import IAddress
 from twisted.internet.protocol import Factory
 
 from madkv.errors import Busy, MadKVError, ProtocolError, Rejected, Removed, TLSError
-from madkv.levels import FLOOR
 from madkv.limits import UNIDENTIFIED_MAX
 from madkv.machine.answers import Answer, Peer
 from madkv.model.addresses import Address, parse_address, parse_addresses, show_address
 from madkv.model.node_id import parse_node
+from madkv.model.old_nodes import is_too_old, may_be_too_old
 from madkv.model.status import Status
 from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
-from madkv.status.query import is_too_old, read_status
+from madkv.status.query import read_status
 from madkv.system.os_errors import holder_of_port
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, TLS_REQUIRED, Box, blob
@@ -120,7 +120,8 @@ class Peers:
             machines=len(managers),
             partition_ports=status.get("partition_ports", 0),
             published=tuple(parse_address(at) for at in slots.values() if at),
-            level=status.get("level", FLOOR),
+            level=status.get("level", 0),
+            may_be_too_old=may_be_too_old(status),
             is_too_old=is_too_old(status),
         )
 

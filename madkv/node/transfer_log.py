@@ -1,7 +1,7 @@
 """Logs the progress of a snapshot that a replica receives.
 
 A chunk tells only the size of the leader's pages, which may be twice that of the snapshot. So a machine asks the leader
-for its estimate. Without one, as from an older version, the line gives a lower bound.
+for its estimate. Without one, the line gives a lower bound.
 """
 
 from contextlib import suppress

@@ -16,6 +16,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import ANSWER, ASK, Box, field, join_blob
 from madkv.wire.writes import take_writes
 from tests.client.cluster_in_process import FACES, IN_FLIGHT, ClientOf, wait_in_thread
+from tests.client.hello import CURRENT_VERSION
 from tests.client.line_client import LineClient, run
 from tests.client.proxy import (
     Fate,
@@ -271,7 +272,7 @@ STRANGERS = {
     + field(b"boot", b"x"),
     "of a cluster": b"".join(
         [
-            codec.integer(b"version", codec.PROTOCOL_VERSION),
+            CURRENT_VERSION,
             *(field(*each) for each in ((b"node", b"s0.1"), (b"boot", b""), (b"role", b"server"), (b"cluster", b"c"))),
         ]
     ),

@@ -32,6 +32,7 @@ from madkv.limits import (
 from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
+from tests.client.hello import CURRENT_VERSION
 
 SERVERS = [[(f"s{partition}", 1 + replica) for replica in range(3)] for partition in range(2)]
 
@@ -435,7 +436,7 @@ class VacantSlotTests(SynchronousTestCase):
 
 class HelloTests(SynchronousTestCase):
     def hello(self, role: bytes, node: bytes = b"x", cluster: bytes = b"") -> Box:
-        fields = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"boot", b"life")
+        fields = CURRENT_VERSION + field(b"boot", b"life")
         return answer(fields + field(b"role", role) + field(b"node", node) + field(b"cluster", cluster))
 
     def assert_refused(self, router: Router, group: int, hello: Box, line: str) -> None:
@@ -491,7 +492,7 @@ class HelloTests(SynchronousTestCase):
         router.update_map(response)
 
     def test_a_server_that_names_no_role_is_accepted(self) -> None:
-        fields = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"boot", b"life")
+        fields = CURRENT_VERSION + field(b"boot", b"life")
         self.assertEqual(Router("s:1", None).check_hello(0, 0, answer(fields)), b"life")
 
     def test_a_node_of_the_wrong_role_or_cluster_is_refused_with_the_reason(self) -> None:

@@ -2,11 +2,12 @@
 
 import pytest
 
-from madkv import BlockingClient, Denied
+from madkv import Denied
 from madkv.pki import authority
 from tests.certified import LOOPBACK
 from tests.e2e.access import client, succeed
 from tests.processes import Process, StoreProcess, patient_queries
+from tests.released.machines import put_with
 from tests.waiting import wait_until
 from tools.harness import released
 from tools.harness.cluster import Cluster
@@ -30,10 +31,11 @@ def assert_closed(address, tls):
 @patient_queries()
 def test_a_machine_is_closed(tmp_path):
     root = tmp_path / "data"
+    installed = released.shared(released.FOURTEENTH)
     address = f"{LOOPBACK}:{free_port_range(1)}"
-    with Process(released.madkv(released.shared(released.FOURTEENTH), "start", address, "--dir", str(root))) as old:
+    with Process(released.madkv(installed, "start", address, "--dir", str(root))) as old:
         old.wait_for("serving on")
-        succeed("put", "billing/1", "100", "--address", address)
+        put_with(installed, address, {b"billing/1": b"100"})
     succeed("certificates", "--dir", tls := tmp_path / "own")
     with StoreProcess(root, *authority.options_of(tls, "s0")):
         assert_closed(address, tls)
@@ -43,7 +45,7 @@ def test_a_machine_is_closed(tmp_path):
 def test_separate_nodes_are_closed(tmp_path):
     plain = released.MixedCluster.local(tmp_path / "cluster", 1, 1, 1)
     plain.installed = released.shared(released.FOURTEENTH)
-    with plain, BlockingClient(managers=plain.address) as store:
-        store.put("billing/1", "100")
+    with plain:
+        put_with(plain.installed, plain.address, {b"billing/1": b"100"})
     with Cluster(plain.shape, plain.root, tls=True) as cluster:
         assert_closed(cluster.address, cluster.certificates)

@@ -6,6 +6,7 @@ input. A condition lists the values that it accepts. A lower-case outcome is a s
 
 from collections.abc import Callable
 from itertools import product
+from typing import Any
 
 import attrs
 import pytest
@@ -317,27 +318,34 @@ def test_a_waiting_machine_names_a_peer_that_refuses_it_rather_than_a_silent_one
     assert why.startswith("kv2:1 is unreachable") and "another CA" in why
 
 
+LAGGING = {"level": 8, "may_be_too_old": True}
+BELOW_FLOOR = LAGGING | {"is_too_old": True}
+
+
 @pytest.mark.parametrize(
-    ("directory", "is_old", "answer", "is_refused"),
+    ("directory", "is_old", "answer", "facts", "other_level", "is_refused"),
     [
-        ("joined", True, "ours", True),
-        ("joined", True, "leaderless", True),
-        ("joined", True, "foreign", False),
-        ("joined", False, "ours", False),  # The way back is closed already, so the peer must be upgraded.
-        ("empty", False, "ours", True),
+        ("joined", True, "ours", BELOW_FLOOR, 8, True),
+        ("joined", True, "leaderless", LAGGING, 8, True),
+        ("joined", True, "ours", LAGGING, 9, False),
+        ("joined", True, "ours", {"level": 1}, 8, False),  # a peer of this version
+        ("joined", True, "foreign", BELOW_FLOOR, 8, False),
+        ("joined", False, "ours", BELOW_FLOOR, 8, False),  # The way back is closed, so the peer must be upgraded.
+        ("empty", False, "ours", BELOW_FLOOR, 8, True),
+        ("empty", False, "ours", LAGGING, 8, False),
     ],
 )
-def test_a_machine_does_not_start_beside_a_version_that_would_shut_it_out(
-    directory: str, is_old: bool, answer: str, is_refused: bool
+def test_a_machine_does_not_start_beside_an_older_version_below_the_floor(
+    directory: str, is_old: bool, answer: str, facts: dict[str, Any], other_level: int, is_refused: bool
 ) -> None:
-    def refusal(is_too_old: bool) -> str:
-        local = attrs.evolve(DIRECTORIES[directory], is_old=is_old)
-        answers = {PEER: attrs.evolve(ANSWERS[answer], is_too_old=is_too_old)}
-        try:
-            decide(Request(OWN, OWN, "kv1", join=(PEER,)), local, answers)
-        except Rejected as error:
-            return str(error)
-        return ""
-
-    assert refusal(is_too_old=True).startswith("kv2:1 runs MadKV 0.11.0 or older") == is_refused
-    assert "0.11.0" not in refusal(is_too_old=False)
+    local = attrs.evolve(DIRECTORIES[directory], is_old=is_old)
+    answers = {
+        PEER: attrs.evolve(ANSWERS[answer], **facts),
+        ("kv3", 1): attrs.evolve(ANSWERS["ours"], level=other_level),
+    }
+    refusal = ""
+    try:
+        decide(Request(OWN, OWN, "kv1", join=(PEER,)), local, answers)
+    except Rejected as error:
+        refusal = str(error)
+    assert refusal.startswith("kv2:1 runs MadKV 0.13.0 or older at a format level below 9") == is_refused

@@ -11,12 +11,13 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Rejected
-from madkv.levels import LATEST
+from madkv.levels import FLOOR, LATEST, decode_raise, is_mark
 from madkv.machine import force_new_cluster as module
 from madkv.machine.force_new_cluster import ALONE, force_new_cluster
 from madkv.model.partitions import MANAGERS
 from madkv.node.process import EXIT_REMOVED
 from madkv.raft.configuration import Configuration, Member
+from madkv.raft.messages import EntryKind
 from madkv.storage import durable
 from madkv.storage.directory.directory import Directory
 from madkv.storage.durable import DurableStorage
@@ -24,6 +25,7 @@ from tests.files import contents, unpack
 from tests.machine.joiners import ADMITTED, FIRST, JOIN, REMOVE, Log, write_joiner
 from tests.processes import StoreProcess, madkv_refusal, wait_until_it_survives
 from tests.released.directories import JOINED
+from tools.fixtures.stores import log_of
 
 pytestmark = pytest.mark.slow
 
@@ -96,6 +98,21 @@ def check(root: Path, before: str) -> None:
     assert not (root / ALONE).exists()
     for store in stores:
         store.close()
+
+
+@pytest.mark.gate
+def test_an_older_store_gets_a_random_mark(tmp_path: Path) -> None:
+    """With a predictable one, a value that a program has written earlier could pass for one with a version."""
+    marks = set()
+    for root in tmp_path / "a", tmp_path / "b":
+        write_joiner(root, [JOIN, ADMITTED], [ADMITTED])
+        force_new_cluster(root, 1, JOIN.address)
+        with closing(opened(root / "s0.1")) as store:
+            (raising,) = [entry for entry in log_of(store) if entry.kind is EntryKind.LEVEL]
+        level, mark = decode_raise(raising.payload)
+        assert level == FLOOR and is_mark(mark)
+        marks.add(mark)
+    assert len(marks) == 2
 
 
 @pytest.mark.gate

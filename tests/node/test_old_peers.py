@@ -5,12 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from madkv.levels import FLOOR, NO_OLDER_PEERS_LEVEL
+from madkv.levels import FLOOR
 from madkv.status import query
 from madkv.storage.directory.directory import IDENTITY_FILE, Identity
 from madkv.tap.daemon import _VersionCheck
 
-OLD = {"cluster": "ours", "version": "0.11.0"}
+OLD = {"node": "s0.1", "cluster": "ours", "version": "0.13.0", "level": 8}
+NAMES_OLD = {"version": "0.13.0", "level": 9, "nodes": {"s0.1": {"address": "kv1:3777"}}}
 
 
 @pytest.fixture
@@ -26,25 +27,28 @@ def start(tmp_path, monkeypatch):
     return start
 
 
-def test_a_daemon_with_an_old_directory_refuses_to_start_beside_an_old_node(start):
-    with pytest.raises(SystemExit, match=r"kv0:3666 runs MadKV 0\.11\.0 or older"):
-        start(FLOOR, OLD)
+@pytest.mark.parametrize("version", ["0.12.0", "0.13.0"])
+def test_a_daemon_with_an_old_directory_refuses_to_start_beside_an_old_node(start, version):
+    with pytest.raises(SystemExit, match=r"kv0:3666 runs MadKV 0\.13\.0 or older at a format level below 9"):
+        start(FLOOR - 1, OLD | {"version": version})
 
 
 def test_a_daemon_also_asks_the_nodes_that_a_manager_names(start):
     with pytest.raises(SystemExit, match="kv1:3777 runs"):
-        start(1, OLD | {"version": "0.12.0", "nodes": {"s0.1": {"address": "kv1:3777"}}})
+        start(1, OLD | NAMES_OLD | {"node": "m.0"})
 
 
 @pytest.mark.parametrize(
     ("layout", "status"),
     [
-        (NO_OLDER_PEERS_LEVEL, OLD),
-        (1, OLD | {"version": "0.12.0"}),
+        (FLOOR, OLD),
+        (1, OLD | {"level": 9}),
+        (1, OLD | {"version": "0.14.0"}),
+        (1, OLD | NAMES_OLD | {"node": "s0.2"}),
         (1, OLD | {"cluster": "theirs"}),
         (1, query.NoStatus()),
     ],
-    ids=["no way back", "recent node", "another cluster", "no response"],
+    ids=["no way back", "finished upgrade", "this version", "lagging replica", "another cluster", "no response"],
 )
 def test_a_daemon_starts_otherwise(start, layout, status):
     assert start(layout, status).running

@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 
 from madkv.errors import Busy, Rejected
-from madkv.levels import LATEST
+from madkv.levels import FLOOR, LATEST
 from madkv.limits import (
     BOX_BYTES_MAX,
     BOX_SECONDS_MAX,
@@ -141,6 +141,16 @@ class IncomingTest(LogCase):
             self.assertTrue(transport.disconnecting)
             self.assertEqual(self.logged(line), 1)
         self.assertEqual(self.links.incoming, {})
+
+    def test_a_peer_below_the_floor_is_refused_only_while_the_directory_can_go_back(self) -> None:
+        self.events.has_old_directory = True
+        _, answer = self.ask(codec.PEER_HELLO, hello_fields(version=FLOOR - 1))
+        self.assertEqual(answer[ERROR_CODE], b"BUSY", "a peer that only lags must try again")
+        self.assertEqual(self.logged("runs MadKV 0.13.0 or older at a format level below 9"), 1)
+        self.assertEqual(self.links.incoming, {})
+        self.assertNotIn(ERROR_CODE, self.ask(codec.PEER_HELLO, hello_fields(version=FLOOR))[1])
+        self.events.has_old_directory = False
+        self.assertNotIn(ERROR_CODE, self.ask(codec.PEER_HELLO, hello_fields(version=FLOOR - 1))[1])
 
     def test_a_replica_that_has_joined_meanwhile_is_accepted(self) -> None:
         for replica, is_accepted in ((4, True), (REPLICAS_MAX, False)):

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from madkv import __version__
 from madkv.model.node_id import NodeId
 from madkv.operate import admin_client
 from madkv.operate import remove as removing
@@ -18,7 +19,7 @@ def look(voters: str, states: str, silent: int | None = None) -> ClusterStatus:
     """Return the status of a group with these disks. `states` holds the initial of each slot's state."""
     names = {"r": "registered", "s": "standby", "c": "catching up"}
     slots = {f"s0.{number}": {"state": names[state], "address": "", "disk": ""} for number, state in enumerate(states)}
-    statuses: dict[NodeId, Any] = {NodeId(None, 0): {"role": "leader", "term": 1, "nodes": slots}}
+    statuses: dict[NodeId, Any] = {NodeId(None, 0): {"version": __version__, "role": "leader", "term": 1, "nodes": slots}}
     for number in range(len(states)):
         statuses[NodeId(0, number)] = None if number == silent else {}
     statuses[NodeId(0, 0)] = {"role": "leader", "term": 1, "voters": voters.split(), "learners": ["2/cccc"]}
@@ -54,6 +55,7 @@ def grown(leader: int | None) -> dict[NodeId, Any]:
     addresses |= {"m.2": "kv2:3777", "s0.2": "kv2:3777"}
     slots = {name: {"state": "registered", "address": at, "disk": "11" * 16} for name, at in addresses.items()}
     common = {"term": 1, "applied": 9, "leader": leader, "voters": ["0/aaaa", "1/bbbb", "2/cccc"], "nodes": slots}
+    common["version"] = __version__
     statuses: dict[NodeId, Any] = {}
     for partition in (None, 0):
         statuses[NodeId(partition, None)] = common | {"role": "follower" if leader is None else "leader"}
@@ -141,7 +143,7 @@ def test_separate_daemons_cannot_be_removed(
         name: {"state": "registered", "address": address, "disk": "11" * 16}
         for name, address in (("m.0", ""), ("m.1", ""), ("s0.0", "10.0.0.1:3777"), ("s0.1", "10.0.0.2:3777"))
     }
-    statuses = {NodeId(None, 0): {"role": "leader", "term": 1, "nodes": slots}}
+    statuses = {NodeId(None, 0): {"version": __version__, "role": "leader", "term": 1, "nodes": slots}}
     pretend(monkeypatch, statuses)
     assert remove("10.0.0.2:3777", "10.0.0.1:3666") == 1
     assert capsys.readouterr().err == (

@@ -100,11 +100,13 @@ class SteppedReplica:
         group = self.group
         self.disk, self.readers = SteppedDisk(), SteppedReaders()
         self.storage = FailingStorage(self.disk_image, group.configuration)
-        self.pairs = OverlaidPairs(self.storage)
+        self.overlay = OverlaidPairs(self.storage)
+        fsm = StateMachine(self.overlay)
+        self.pairs = fsm.pairs
+        """The applied pairs, without their versions."""
         self.replica = unobserved_replica(
-            self.member, self.storage, self.pairs, disk=self.disk, clock=group.clock, send=group.network.extend,
-            draw=self._draw, failed=self.failures.append, tuning=group.tuning, fsm=StateMachine(self.pairs),
-            readers=self.readers,
+            self.member, self.storage, self.overlay, disk=self.disk, clock=group.clock, send=group.network.extend,
+            draw=self._draw, failed=self.failures.append, tuning=group.tuning, fsm=fsm, readers=self.readers,
         )  # fmt: skip
         self.replica.start()
 
@@ -126,15 +128,13 @@ class SteppedReplica:
     def read(self, key: bytes) -> list[Any]:
         """Start a read. Return a list that will receive the value or the error."""
         values: list[Any] = []
-        self.replica.read(
-            key, lambda pairs: values.append(pairs.get(key) if isinstance(pairs, OverlaidPairs) else pairs)
-        )
+        self.replica.read(key, lambda pairs: values.append(pairs if isinstance(pairs, Exception) else pairs.get(key)))
         return values
 
     @property
     def stored(self) -> dict[bytes, bytes]:
-        """The flushed pairs."""
-        return dict(self.disk_image.state()[0])
+        """The flushed pairs, without their versions."""
+        return {key: self.pairs.split(value)[0] for key, value in dict(self.disk_image.state()[0]).items()}
 
 
 class Group:

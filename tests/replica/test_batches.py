@@ -88,7 +88,7 @@ class BatchesTest(ReplicaTestCase):
             self.submit(leader, single(TRANSACT, b"k", encode_transaction(checks, [Change(b"k", value)])))
         group.tick()
         verdicts = [decode_verdict(outcomes[0]) for outcomes in self.answers]
-        self.assertEqual(verdicts, [Verdict(), Verdict(conflict=b"k")])
+        self.assertEqual(verdicts, [Verdict(token=leader.pairs.get_versioned(b"k")[1]), Verdict(conflict=b"k")])
         self.assertEqual(leader.pairs.get(b"k"), b"1")
 
     def test_other_operations_keep_their_order(self) -> None:

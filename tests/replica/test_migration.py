@@ -12,6 +12,7 @@ from madkv.replica.interfaces import Tuning
 from madkv.state.operations import RaiseLevel, WriteBatch, decode, encode
 from madkv.storage.batch import Batch
 from madkv.wire.transactions import token_at
+from madkv.wire.versions import OLDEST
 from tests.replica.stepped import TICK_SECONDS, Group, put
 
 OLD_WRITE = WriteBatch((put(b"old", b"1"),))
@@ -101,4 +102,4 @@ def test_a_new_group_keeps_its_fencing_tokens():
     group = group_with()
     leader = group.elect(0)
     group.until(lambda: levels_of(group) == {FLOOR})
-    assert appended(leader) == [RaiseLevel(FLOOR)] and leader.replica.state_machine.leases.token == 0
+    assert appended(leader) == [RaiseLevel(FLOOR)] and leader.replica.state_machine.leases.token == OLDEST

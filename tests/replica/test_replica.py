@@ -145,7 +145,7 @@ class ProposeTest(ReplicaTestCase):
         answers = leader.propose(put(b"beside tables", b"v"))
         leader.disk.advance()
         group.settle()
-        self.assertTrue(leader.pairs._frozen.values, "the flush is still running")
+        self.assertTrue(leader.overlay._frozen.values, "the flush is still running")
         self.assertEqual(answers, [False])
 
     def test_losing_leadership_makes_the_outcome_unknown(self) -> None:
@@ -366,7 +366,7 @@ class ReadTest(ReplicaTestCase):
         group.settle()
         machine.disk.advance()
         group.tick()
-        self.assertEqual((machine.pairs.waiting_bytes, machine.stored), (0, {}), "the flush is in progress")
+        self.assertEqual((machine.overlay.waiting_bytes, machine.stored), (0, {}), "the flush is in progress")
         values = machine.read(b"k")
         group.settle()
         self.assertEqual((values, list(machine.pairs.pairs(b"", b"z"))), ([b"v"], [(b"k", b"v")]))

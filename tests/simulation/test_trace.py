@@ -87,7 +87,7 @@ def test_final_states_match_the_replicas(run):
         )
         pairs = {key: value for state in states for key, value in state.pairs}
         assert {key: value for key, value in pairs.items() if value is not None} == {
-            shown(key): shown(value) for key, value in machine.pairs.pairs()
+            shown(key): shown(value) for key, value in machine.replica.state_machine.pairs.pairs()
         }
         log = trace.log_of(states[-1].lane, trace.now_ns())
         assert {index: entry.term for index, entry in log.items()} == {

@@ -17,7 +17,6 @@ TRANSFERS = {"2": {"sent_bytes": 0, "total_bytes": 9, "percent": 0}}
         pytest.param({}, {"is_behind": True}, "its leader's log", id="few long entries"),
         pytest.param({"transfers": TRANSFERS}, {"is_behind": True}, "a snapshot", id="a snapshot"),
         pytest.param({"transfers": TRANSFERS}, {"is_behind": False}, "a snapshot", id="a snapshot has just begun"),
-        pytest.param({"transfers": TRANSFERS}, {}, "a snapshot", id="a snapshot for an earlier version"),
     ],
 )
 def test_a_voter_that_is_behind_is_a_problem_and_no_spare(leader, follower, awaited):

@@ -11,16 +11,17 @@ from contextlib import closing
 from itertools import product
 from pathlib import Path
 
+import attrs
 import pytest
 
-from madkv.levels import FLOOR, LATEST
+from madkv.levels import FLOOR
 from madkv.operate.check import lines
 from madkv.operate.compact import open_store
 from madkv.raft.messages import HardState
 from madkv.storage import front_log
 from madkv.storage.batch import Batch
 from madkv.storage.data_file import DataFile
-from madkv.storage.directory.directory import DATA_FILE, FRONT_FILES, Directory
+from madkv.storage.directory.directory import DATA_FILE, FRONT_FILES, IDENTITY_FILE, Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.environment import Unavailable
 from madkv.storage.front_recovery import EARLIER_TEAR
@@ -35,11 +36,10 @@ from tools.storage.front_flips import count_outcomes
 LAST = 6
 
 
-def started(path, layout=LATEST, node="s0.0"):
+def started(path, node="s0.0"):
     """Return a store that has committed each entry by itself."""
     directory = Directory(path, "c", node, bytes(16))
     store = DurableStorage(directory, configuration(1))
-    directory.raise_layout(layout)
     commit(store, Batch(HardState(1)))
     for index in range(1, LAST + 1):
         commit(store, Batch(entries=entries(index, index)))
@@ -99,10 +99,23 @@ def test_entries_are_read_across_both_files(store):
             assert store.entries(first, last, 1 << 20) == list(entries(first, last))
 
 
-@pytest.mark.parametrize(("layout", "node"), [(FLOOR, "s0.0"), (LATEST, "m.0")])
-def test_an_older_layout_and_a_manager_have_none(tmp_path, layout, node):
-    with closing(started(tmp_path, layout, node)):
+def test_a_manager_has_none(tmp_path):
+    with closing(started(tmp_path, node="m.0")):
         assert not has_files(tmp_path)
+
+
+def test_an_older_directory_gets_none_before_its_layout_is_raised(tmp_path):
+    """An older version refuses a directory with files that it does not know."""
+    with closing(DurableStorage(Directory(tmp_path, "c", "s0.0", bytes(16)), configuration(1))) as store:
+        older = attrs.evolve(store.identity, layout=FLOOR - 1)
+    (tmp_path / IDENTITY_FILE).write_text(older.to_json())
+    with closing(open_store(tmp_path)) as store:
+        assert not has_files(tmp_path)
+        commit(store, Batch(HardState(1), entries(1, 1)))
+        assert store.identity.layout == FLOOR and not has_files(tmp_path)
+        for index in 2, 3:
+            commit(store, Batch(entries=entries(index, index)))
+        assert has_files(tmp_path)
 
 
 def test_a_disk_with_little_room_has_none(tmp_path, monkeypatch):

@@ -4,16 +4,21 @@ An older version is today's code with another level to rise to. So its log may h
 as a joint configuration at level 1. tests/released has the real versions' data, and covers the directory's layout.
 """
 
+from collections.abc import Callable
 from functools import partial
+from typing import Any
 from unittest import mock
 
-from madkv.levels import FLOOR
+from madkv.errors import Busy
+from madkv.levels import FLOOR, VERSIONS_LEVEL
 from madkv.replica.migration import TOKENS_LEVEL
+from madkv.replica.proposals import Callback
 from madkv.replica.proposer import Proposer
 from madkv.replica.replica import Replica
 from madkv.state.operations import Operation, RaiseLevel, WriteBatch
 from madkv.state.state_machine import StateMachine
-from madkv.wire.writes import RAISE_TOKEN, kind_of
+from madkv.wire.validation import read_write_set
+from madkv.wire.writes import KINDS, RAISE_TOKEN, TRANSACTION, Writes, kind_of
 from tools.sim.rules.rule import Rule, RuleViolation
 from tools.sim.world import World
 
@@ -46,6 +51,8 @@ class Migration:
 
         instead = watched if old_level is None else partial(self._lead_as_old_version, proposer, old_level)
         proposer._migrate = instead  # type: ignore[method-assign]
+        if old_level is not None:
+            replica.propose = partial(_propose_as_old_version, replica, replica.propose)  # type: ignore[method-assign]
 
     def _lead_as_old_version(self, proposer: Proposer, level: int) -> None:
         assert proposer.term is not None
@@ -69,6 +76,23 @@ class Migration:
             if not fsm.leases.token:
                 raise RuleViolation(Rule.MIGRATION, f"{what}, before the fencing tokens are raised")
             self._counts["migration: tokens raised"] += 1
+
+
+def _propose_as_old_version(replica: Replica, propose: Callable[..., None], operation: Any, callback: Callback) -> None:
+    """Keep versions out of the log while the group has none. The client retries until the upgrade."""
+    writes = operation.writes if isinstance(operation, Writes) else ()
+    has_versions = replica.state_machine.level >= VERSIONS_LEVEL
+    if not has_versions and any(_uses_versions(kind, value) for kind, _, _, value in writes):
+        callback(Busy("the group is not upgraded yet"))
+    else:
+        propose(operation, callback)
+
+
+def _uses_versions(kind: int, value: bytes) -> bool:
+    if KINDS[kind].scope != TRANSACTION:
+        return False
+    checks, changes = read_write_set(kind, value)
+    return any(check.is_version for check in checks) or any(change.is_next for change in changes)
 
 
 def _raises_token(operation: Operation) -> bool:

@@ -19,7 +19,6 @@ from unittest import mock
 import lmdb
 
 from madkv.errors import MadKVError
-from madkv.levels import FLOOR, LATEST
 from madkv.storage import data_file, durable
 from madkv.storage.directory.directory import Directory
 from madkv.storage.durable import DurableStorage
@@ -36,13 +35,11 @@ REMOVED_ENTRIES_MAX = 7
 CLUSTER, NODE, DISK = "crash", "1", bytes(range(16))
 
 
-def open_store(path: Path, *, sync: bool = True, layout: int = 1) -> DurableStorage:
-    """Open the store in `path` with the writer's settings, and with at least this layout."""
+def open_store(path: Path, *, sync: bool = True) -> DurableStorage:
+    """Open the store in `path` with the writer's settings."""
     directory = Directory(path, CLUSTER, NODE, DISK)
     try:
-        store = DurableStorage(directory, FIRST_CONFIGURATION, sync=sync, direct_pages=0)
-        directory.raise_layout(layout)
-        return store
+        return DurableStorage(directory, FIRST_CONFIGURATION, sync=sync, direct_pages=0)
     except BaseException:
         directory.close()
         raise
@@ -93,8 +90,10 @@ def main(path: Path, seed: int, steps: int, crashed_at: list[int]) -> int:
         workload.crashed()
     acknowledgements = Acknowledgements()
     try:
-        # The tables have sums, which each check verifies. At the floor, the data file takes all commits.
-        store = open_store(path, layout=FLOOR if mutation in LMDB_OPTIONS else LATEST)
+        # The tables have sums, which each check verifies.
+        store = open_store(path)
+        if mutation in LMDB_OPTIONS:
+            store._wants_front = False  # The data file takes all commits.
         acknowledgements.report(count)
         while count < steps:
             step = workload.next()

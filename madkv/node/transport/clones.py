@@ -31,7 +31,7 @@ _AGE_DIGITS_MAX = 15
 
 @attrs.frozen
 class Incarnation:
-    """One run of a replica. Separate daemons and older versions have an empty id."""
+    """One run of a replica. Separate daemons have an empty id."""
 
     id: bytes = b""
     started: float = attrs.field(default=0.0, eq=False)

@@ -136,6 +136,9 @@ class PeerEvents(Protocol):
     def format_level(self) -> int:
         """Return the format level that peers must know."""
 
+    def is_below_floor(self) -> bool:
+        """Return whether the directory is still as an older version has left it."""
+
     def hello_fields(self) -> bytes:
         """Return additional fields for the PeerHello response."""
 

@@ -23,7 +23,7 @@ from madkv.errors import (
     VersionMismatch,
     shown,
 )
-from madkv.levels import LATEST
+from madkv.levels import FLOOR, LATEST
 from madkv.limits import (
     AMP_VALUE_BYTES_MAX,
     MEMBER_CONNECTIONS_MAX,
@@ -35,7 +35,7 @@ from madkv.limits import (
     UNIDENTIFIED_SECONDS_MAX,
 )
 from madkv.model.addresses import Address, show_address
-from madkv.model.advice import REJOIN
+from madkv.model.advice import BELOW_FLOOR, REJOIN
 from madkv.node.transport.peer_link import advertised_in
 from madkv.node.transport.peers import PeerLinks
 from madkv.raft.configuration import Member
@@ -196,6 +196,7 @@ class PeerProtocol(BoxProtocol):
             if links is None or links.is_stopped:
                 raise Busy("it is starting" if links is None else "it is shutting down")
             replica, port = _check_hello(links, box, self.certified, host)
+            self._check_floor(links, box)
             disk = check_disk(take_bytes(box, b"disk"))
             rival = links.rival_fields(Member(replica, disk), box)
         except MadKVError as error:
@@ -225,6 +226,16 @@ class PeerProtocol(BoxProtocol):
             links.peer_disconnected(theirs[0]).drop("superseded by connections from other disks of its replica")
         self.send(codec.answer(tag, links.hello_response()))
         links.peer_connected(self._sender, [*filter(None, (self._advertised, (host, port)))] if host else [])
+
+    def _check_floor(self, links: PeerLinks, hello: Box) -> None:
+        """Refuse an older version below the floor level, whose first message would end this directory's way back.
+
+        The check at start-up has missed it if it was down. It may also just lag. Then another replica soon makes this
+        one write, and the next attempt succeeds. So the error is Busy, at which the peer keeps trying.
+        """
+        if take_integer(hello, b"version") < FLOOR and links.events.is_below_floor():
+            self._factory.log_refused(self.peer, f"it {BELOW_FLOOR}: stop it, and upgrade it")
+            raise Busy(f"it runs a newer version of MadKV, which needs format level {FLOOR}")
 
     def _hello_timed_out(self) -> None:
         self._hello_timeout = None

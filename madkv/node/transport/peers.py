@@ -174,7 +174,7 @@ class PeerLinks:
         """Return the response fields that reject a peer because another process is running as the same member; empty if
         there is no such process.
 
-        Raises Busy if this is not known yet, or if the peer's version would not understand the response.
+        Raises Busy if this is not known yet, or if the peer is a separate daemon.
         """
         link, newcomer = self._links.get(member.replica), Incarnation.read(hello, self._reactor.seconds())
         if link is None or (rival := link.rival_of(member.disk, newcomer)) is None:

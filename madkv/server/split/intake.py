@@ -54,7 +54,7 @@ class Intake:
         if not fsm.ownership.epoch:
             raise Busy("the new partition is starting")
         if b"epoch" not in box:
-            return codec.fields(numbered=True)
+            return b""
         try:
             operation = Ingest(codec.take_integer(box, b"epoch"), codec.take_blob(box, b"records"))
         except ValueError as error:
