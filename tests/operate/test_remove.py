@@ -19,7 +19,7 @@ def look(voters: str, states: str, silent: int | None = None) -> ClusterStatus:
     """Return the status of a group with these disks. `states` holds the initial of each slot's state."""
     names = {"r": "registered", "s": "standby", "c": "catching up"}
     slots = {f"s0.{number}": {"state": names[state], "address": "", "disk": ""} for number, state in enumerate(states)}
-    statuses: dict[NodeId, Any] = {NodeId(None, 0): {"version": __version__, "role": "leader", "term": 1, "nodes": slots}}
+    statuses: dict[NodeId, Any] = {NodeId(None, 0): {"role": "leader", "term": 1, "nodes": slots}}
     for number in range(len(states)):
         statuses[NodeId(0, number)] = None if number == silent else {}
     statuses[NodeId(0, 0)] = {"role": "leader", "term": 1, "voters": voters.split(), "learners": ["2/cccc"]}
