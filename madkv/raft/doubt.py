@@ -23,7 +23,7 @@ class Phase(Enum):
     OPEN = auto()
     """It holds up no election."""
     WAITING = auto()
-    """The replica has withheld its support from a candidate, possibly itself, and still has no leader."""
+    """The replica has no leader, and has heard from a peer, but still awaits another."""
     TIMED_OUT = auto()
     """The wait has reached its limit, so the replica votes like any other."""
     CONFIRMED = auto()
@@ -49,14 +49,11 @@ class Doubt:
         self._ends[peer] = 0, 0
 
     def allows(self, last_index: int, last_term: int) -> bool:
-        """Return whether to support a candidate whose log ends like this. A refusal begins the wait."""
+        """Return whether to support a candidate whose log ends like this."""
         if self.phase in (Phase.TIMED_OUT, Phase.CONFIRMED):
             return True
         is_longest = all((last_term, last_index) >= end for end in self._ends.values())
-        if is_longest and not self._unheard_voters():
-            return True
-        self.phase = Phase.WAITING
-        return False
+        return is_longest and not self._unheard_voters()
 
     def _unheard_voters(self) -> frozenset[Member]:
         """Return the voters that may hold the only other copy of a committed entry."""
@@ -66,18 +63,21 @@ class Doubt:
         return configuration.voters.difference(self._ends, [self._state.member])
 
     def awaited(self) -> frozenset[Member]:
-        """Return the peers that the wait is for: those that it has not heard, or else the one with the longest log."""
-        longest = sorted(self._ends, key=self._ends.__getitem__)[-1:]
-        return self._unheard_voters() or frozenset(longest)
+        """Return the peers that the wait is for: those that it has not heard, or else those with longer logs."""
+        own_end = self._state.log.last_term, self._state.log.last_index
+        longer = frozenset(peer for peer, end in self._ends.items() if end > own_end)
+        return self._unheard_voters() or longer
 
     def tick(self, *, has_leader: bool) -> None:
         """Advance the logical clock by one tick."""
-        if self.phase is not Phase.WAITING:
+        if self.phase in (Phase.TIMED_OUT, Phase.CONFIRMED):
             return
-        if has_leader:
+        # A replica that starts long before all others must not use up its wait while no election is possible anyway.
+        if has_leader or not self._ends or not self.awaited():
             self.phase = Phase.OPEN
             self.waited_ticks = 0
             return
+        self.phase = Phase.WAITING
         self.waited_ticks += 1
         if self.waited_ticks >= self._state.bounds.doubt_ticks:
             self.phase = Phase.TIMED_OUT

@@ -8,6 +8,7 @@ The records are numbered. The data file stores the last number that it has absor
 it stores none, there is no front log, and any such files are left over. front_recovery.py says what a crash can leave.
 """
 
+import logging
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
@@ -39,6 +40,8 @@ CACHED_SECONDS = 1.0
 """For this long after they were read, the files are assumed to be in the page cache."""
 NUMBER_BYTES = 8
 _ENTRY = struct.Struct(">QQBI")  # index, term, kind, length
+
+_log = logging.getLogger(__name__)
 
 
 class FrontLog:
@@ -86,27 +89,28 @@ class FrontLog:
             self.close()
 
     def append(self, entries: Sequence[Entry]) -> bool:
-        """Make entries durable. Return False if the data file must take them instead.
-
-        Raises Damaged or StoreFailed.
-        """
+        """Make entries durable. Return False if the data file must take them instead. Raises StoreFailed."""
         size_bytes = sum([entry.size_bytes for entry in entries])
         if size_bytes > min(self._room_bytes, RECORD_BYTES_MAX):
-            return False
-        if self._turn in self._outdated and not self._load_files():
             return False
         self._number += 1
         key, environment = self._number.to_bytes(NUMBER_BYTES), self._environments[self._turn]
         record = key, seal(key, _encode(entries))
         try:
+            if self._turn in self._outdated:
+                self._load_files()
             with environment.begin(write=True) as txn:
                 if self._turn in self._outdated:
                     txn.drop(environment.open_db(txn=txn), delete=False)
                 if self._previous is not None:
                     txn.put(*self._previous)
                 txn.put(*record)
-        except lmdb.Error:  # The map or the disk is full. This file may be torn now, so it keeps its turn.
+        except lmdb.MapFullError, lmdb.DiskError, OSError:  # This file may be torn now, so it keeps its turn.
             self._room_bytes = 0
+            return False
+        except (lmdb.Error, Damaged) as error:  # Nothing is lost, since `entries` has all that the data file lacks.
+            _log.warning("%s: replacing the damaged front log (%s). Check the disk", self._directory, error)
+            self.close()
             return False
         self._sync(environment)
         self._outdated.discard(self._turn)
@@ -115,19 +119,15 @@ class FrontLog:
         self.entries += entries
         return True
 
-    def _load_files(self) -> bool:
-        """Bring the files into the page cache, and return whether that has worked. Raises Damaged.
+    def _load_files(self) -> None:
+        """Bring the files into the page cache. Raises like `_load`.
 
         They may have left it while the store was idle. LMDB reads through a memory map, where a bad sector is a SIGBUS.
         """
         if monotonic() >= self._cached_until:
-            try:
-                for name in FRONT_FILES:
-                    _load(self._directory / name)
-            except OSError:
-                return False
+            for name in FRONT_FILES:
+                _load(self._directory / name)
             self._cached_until = monotonic() + CACHED_SECONDS
-        return True
 
     def _sync(self, environment: Any) -> None:
         try:
@@ -168,6 +168,8 @@ def read_file(path: Path) -> FrontFile:
     try:
         _load(path)
         return _parse(path)
+    except Damaged as error:
+        raise Damaged(f"{error}. Unless it is put back, the last writes may be lost") from None
     except OSError as error:
         raise Unavailable(f"{path} cannot be read: {reason(error, path)}") from None
 
@@ -176,13 +178,13 @@ def _load(path: Path) -> None:
     """Read every sector of a file. Raises Damaged, or OSError if the file is not to blame."""
     try:
         if length(path) < FILE_BYTES:
-            raise Damaged(f"{path.name} is missing or truncated: unless it is put back, the last writes may be lost")
+            raise Damaged(f"{path.name} is missing or truncated")
         with path.open("rb") as file:
             file.read(FILE_BYTES)
     except OSError as error:
         if error.errno not in ERRORS_OF_DAMAGE:
             raise
-        raise Damaged(f"{path.name} cannot be read ({error.strerror}): the last writes may be lost") from None
+        raise Damaged(f"{path.name} cannot be read: {error.strerror}") from None
 
 
 def _parse(path: Path) -> FrontFile:

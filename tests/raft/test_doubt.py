@@ -63,6 +63,11 @@ class VoteTest(SynchronousTestCase):
         self.assertEqual(len(group.leaders), 1)
         self.assertEqual((doubt.waited_ticks, group[2].core.doubt), (WAIT, None))
 
+    def test_two_replicas_with_different_logs_wait_at_the_same_time(self) -> None:
+        group = after_a_crash({1: [1], 2: [1, 1], 3: [1]}, doubting=(2, 3))
+        group.run(WAIT + 2 * ELECTION, without(1))
+        self.assertIs(group.leader, group[2])
+
     def test_the_wait_begins_only_when_an_election_is_possible(self) -> None:
         group = with_a_lost_entry()
         group.run(WAIT + ELECTION, without(2, 3))

@@ -305,12 +305,13 @@ def test_the_doubt_survives_restarts_and_a_compaction_until_it_is_ended(torn):
     assert not doubts(torn)
 
 
-def test_a_torn_file_stays_until_the_doubt_is_recorded(torn, monkeypatch):
-    def full(*_):
-        raise OSError(errno.ENOSPC, "No space left on device")
+def no_space(*_):
+    raise OSError(errno.ENOSPC, "No space left on device")
 
+
+def test_a_torn_file_stays_until_the_doubt_is_recorded(torn, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(Directory, "record_doubt", full)
+        patch.setattr(Directory, "record_doubt", no_space)
         with closing(open_store(torn)) as store, pytest.raises(DiskFull):
             commit(store, Batch(HardState(2)))
     assert has_files(torn) and doubts(torn)
@@ -349,15 +350,42 @@ def bad_sector(monkeypatch):
 
 def test_an_unreadable_file_is_damage(crashed, bad_sector):
     bad_sector()
-    with pytest.raises(Damaged, match=r"front\.0\.mdb cannot be read \(Input/output error\)"):
+    with pytest.raises(Damaged, match=r"front\.0\.mdb cannot be read: Input/output error"):
         open_store(crashed)
     assert "front.0.mdb cannot be read" in str(report_of(crashed).damage)
 
 
-def test_after_a_pause_a_commit_reads_the_files_before_lmdb_maps_their_pages(store, bad_sector, monkeypatch):
+def test_after_a_pause_a_commit_avoids_a_bad_sector_that_lmdb_would_meet_in_its_map(
+    store, tmp_path, bad_sector, monkeypatch, caplog
+):
     commit(store, Batch())
     assert not store.has_front_entries
-    monkeypatch.setattr(front_log, "monotonic", lambda: math.inf)
-    bad_sector()
-    with pytest.raises(Damaged, match=r"front\.0\.mdb cannot be read"):
+    with monkeypatch.context() as patch:
+        patch.setattr(front_log, "monotonic", lambda: math.inf)
+        bad_sector()
         commit(store, Batch(entries=(LATEST_WRITE,)))
+    monkeypatch.undo()
+    assert "front.0.mdb cannot be read" in caplog.text and not store.has_front_entries
+    assert recovered(copy_of(tmp_path)) == [*entries(1, LAST), LATEST_WRITE]
+
+
+def test_a_running_store_replaces_a_damaged_front_log_and_says_so(store, tmp_path, caplog):
+    for name in FRONT_FILES:
+        with (tmp_path / "live" / name).open("r+b") as file:
+            file.seek(2 * mmap.PAGESIZE)
+            file.write(bytes(front_log.FILE_BYTES // 2))
+    commit(store, Batch(entries=(LATEST_WRITE,)))
+    assert "replacing the damaged front log" in caplog.text
+    assert recovered(copy_of(tmp_path)) == [*entries(1, LAST), LATEST_WRITE]
+    commit(store, Batch(applied_index=1))
+    for index in LAST + 2, LAST + 3:
+        commit(store, Batch(entries=entries(index, index)))
+    assert store.has_front_entries and not doubts(copy_of(tmp_path, "later"))
+
+
+def test_a_full_disk_does_not_hold_up_the_end_of_a_doubt(torn, monkeypatch):
+    with closing(open_store(torn)) as store:
+        monkeypatch.setattr(Directory, "record_doubt", no_space)
+        store.end_doubt()
+        commit(store, Batch(HardState(2)))
+        assert not store.doubts_log

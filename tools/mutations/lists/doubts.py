@@ -12,7 +12,7 @@ MUTATIONS: ByTitle = {
         (
             "any log will do once the voters are heard",
             "raft/doubt.py",
-            [("if is_longest and not self._unheard_voters():", "if not self._unheard_voters():")],
+            [("return is_longest and not self._unheard_voters()", "return not self._unheard_voters()")],
         ),
         (
             "a second restart forgets the doubt",
