@@ -107,11 +107,12 @@ def test_a_manager_has_none(tmp_path):
 def test_an_older_directory_gets_none_before_its_layout_is_raised(tmp_path):
     """An older version refuses a directory with files that it does not know."""
     with closing(DurableStorage(Directory(tmp_path, "c", "s0.0", bytes(16)), configuration(1))) as store:
+        commit(store, Batch(HardState(1)))
         older = attrs.evolve(store.identity, layout=FLOOR - 1)
     (tmp_path / IDENTITY_FILE).write_text(older.to_json())
     with closing(open_store(tmp_path)) as store:
         assert not has_files(tmp_path)
-        commit(store, Batch(HardState(1), entries(1, 1)))
+        commit(store, Batch(entries=entries(1, 1)))
         assert store.identity.layout == FLOOR and not has_files(tmp_path)
         for index in 2, 3:
             commit(store, Batch(entries=entries(index, index)))
