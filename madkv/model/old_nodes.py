@@ -7,8 +7,14 @@ applied. That is also low while the replica catches up, or replays its log, and 
 import re
 from collections.abc import Mapping
 
-from madkv.levels import FLOOR, FLOOR_SINCE, OLDEST_PEER
 from madkv.model.status import Status
+
+OLDEST_PEER = 0, 13
+"""The oldest version beside which this one runs, provided that its groups have reached PEER_LEVEL."""
+PEER_LEVEL = 9
+"""The same as `madkv.levels.FLOOR`. The clients cannot import that module, because it loads attrs."""
+FLOOR_SINCE = 0, 14
+"""The first version that runs no group below that level."""
 
 
 def version_of(status: Status) -> tuple[int, ...]:
@@ -23,7 +29,7 @@ def may_be_too_old(status: Status) -> bool:
         return False
     if version < OLDEST_PEER or status.get("role") == "starting":
         return True
-    return status.get("level", FLOOR) < FLOOR  # A server in memory reports none, and always has its latest level.
+    return status.get("level", PEER_LEVEL) < PEER_LEVEL  # A server in memory reports none, and has the latest.
 
 
 def is_too_old(status: Status) -> bool:
@@ -41,7 +47,7 @@ def is_too_old(status: Status) -> bool:
 
 def too_old_among[Key](statuses: Mapping[Key, Status]) -> list[Key]:
     """Return the nodes that may be too old, unless another replica shows that their group has the floor level."""
-    raised = {_group_of(status) for status in statuses.values() if status.get("level", 0) >= FLOOR}
+    raised = {_group_of(status) for status in statuses.values() if status.get("level", 0) >= PEER_LEVEL}
     return [key for key, status in statuses.items() if may_be_too_old(status) and _group_of(status) not in raised]
 
 

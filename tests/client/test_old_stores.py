@@ -8,6 +8,8 @@ from twisted.internet.defer import Deferred, succeed
 
 from madkv.client.core.old_stores import doubt_about
 from madkv.errors import ProtocolError, TooOld
+from madkv.levels import FLOOR
+from madkv.model.old_nodes import PEER_LEVEL
 
 RUNNING = {"version": "0.13.0", "role": "follower", "leader": 0, "epoch": 1, "level": 8, "applied": 7, "last": 7}
 
@@ -18,6 +20,10 @@ def outcome(status):
     asking = Deferred.fromCoroutine(doubt_about(connection, "kv0:3777"))
     asking.addCallbacks(results.append, lambda failure: results.append(failure.value))
     return results[0]
+
+
+def test_the_level_that_a_client_demands_is_the_floor():
+    assert PEER_LEVEL == FLOOR
 
 
 @pytest.mark.parametrize(

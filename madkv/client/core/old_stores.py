@@ -3,9 +3,8 @@
 import json
 
 from madkv.errors import ProtocolError, TooOld
-from madkv.levels import FLOOR
 from madkv.model.advice import too_old_to_use
-from madkv.model.old_nodes import is_too_old, may_be_too_old
+from madkv.model.old_nodes import PEER_LEVEL, is_too_old, may_be_too_old
 from madkv.wire import codec
 from madkv.wire.pending_calls import Caller
 
@@ -21,7 +20,7 @@ async def doubt_about(connection: Caller, where: str) -> ProtocolError | None:
         if is_too_old(status):
             raise TooOld(too_old_to_use(where))
         if may_be_too_old(status):
-            return ProtocolError(f"it runs an older version of MadKV, and has not reached format level {FLOOR}")
+            return ProtocolError(f"it runs an older version of MadKV, and has not reached format level {PEER_LEVEL}")
     except ValueError, TypeError, AttributeError, RecursionError:
         raise ProtocolError("its response is not a node status") from None
     return None
