@@ -49,9 +49,8 @@ def test_a_missing_sync_is_detected(recorder: Path, tmp_path: Path, mistake: str
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("mistake", ["front-sync", "repeat"])
-def test_a_mistake_in_the_front_log_is_detected(recorder: Path, tmp_path: Path, mistake: str) -> None:
-    assert record(recorder, tmp_path, 5, 60, **{MUTATION_VARIABLE: mistake}).returncode == 0
+def test_a_missing_sync_of_the_front_log_is_detected(recorder: Path, tmp_path: Path) -> None:
+    assert record(recorder, tmp_path, 5, 60, **{MUTATION_VARIABLE: "front-sync"}).returncode == 0
     assert any(wrong for _, wrong in check_images(tmp_path, 5, range(200)))
 
 

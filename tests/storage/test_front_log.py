@@ -10,6 +10,7 @@ import shutil
 from contextlib import closing
 from itertools import product
 from pathlib import Path
+from unittest import mock
 
 import attrs
 import pytest
@@ -279,7 +280,12 @@ def test_a_salvage_takes_the_intact_records_of_two_damaged_files(with_latest):
 
 def test_no_flipped_bit_loses_a_write_in_silence():
     counts = count_outcomes(500, seed=1)
-    assert counts["intact"] and counts["doubted"] and not counts["silent"]
+    assert counts.keys() == {"intact", "doubted"}
+
+
+def test_the_flips_reveal_a_commit_that_does_not_repeat_the_previous_record(monkeypatch):
+    monkeypatch.setattr(front_log.FrontLog, "_previous", mock.PropertyMock(return_value=None), raising=False)
+    assert count_outcomes(500, seed=1)["refused"]
 
 
 def test_a_flipped_bit_in_the_number_of_a_commit_loses_nothing(with_latest):

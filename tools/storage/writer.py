@@ -7,7 +7,7 @@ Steps up to the last CRASHED_AT were executed by earlier processes, and are skip
 on a storage failure, with one line on stderr and status 1.
 
 MADKV_STORAGE_MISTAKE selects a mutation that the crash test must detect: `sync` or `metasync` disables that LMDB
-option, `front-sync` the front log's sync, and `repeat` its copy of the previous record.
+option, and `front-sync` the front log's sync.
 """
 
 import os
@@ -28,7 +28,7 @@ from tools.storage.workload import FIRST_CONFIGURATION, Workload, take
 
 MUTATION_VARIABLE = "MADKV_STORAGE_MISTAKE"
 LMDB_OPTIONS = "sync", "metasync"
-MUTATIONS = *LMDB_OPTIONS, "front-sync", "repeat"
+MUTATIONS = *LMDB_OPTIONS, "front-sync"
 FILE_AHEAD_BYTES = 1 << 20
 """Small, so that the file grows during the workload."""
 REMOVED_ENTRIES_MAX = 7
@@ -70,8 +70,6 @@ def apply_mutation(name: str) -> None:
 
     if name == "front-sync":
         mock.patch.object(FrontLog, "_sync").start()
-    elif name == "repeat":
-        mock.patch.object(FrontLog, "_previous", mock.PropertyMock(return_value=None), create=True).start()
     else:
         mock.patch.object(lmdb, "open", mutated_open).start()
 
