@@ -23,7 +23,7 @@ class Phase(Enum):
     OPEN = auto()
     """It holds up no election."""
     WAITING = auto()
-    """The replica has no leader, and has heard from a peer, but still awaits another."""
+    """The replica has no leader, and holds up an election because it awaits a peer."""
     TIMED_OUT = auto()
     """The wait has reached its limit, so the replica votes like any other."""
     CONFIRMED = auto()
@@ -64,16 +64,23 @@ class Doubt:
 
     def awaited(self) -> frozenset[Member]:
         """Return the peers that the wait is for: those that it has not heard, or else those with longer logs."""
+        return self._unheard_voters() or self._peers_with_longer_logs()
+
+    def _peers_with_longer_logs(self) -> frozenset[Member]:
         own_end = self._state.log.last_term, self._state.log.last_index
-        longer = frozenset(peer for peer, end in self._ends.items() if end > own_end)
-        return self._unheard_voters() or longer
+        return frozenset(peer for peer, end in self._ends.items() if end > own_end)
+
+    def _is_election_possible(self) -> bool:
+        """Return whether a quorum seems to be up. A longer log may have a newer configuration, with other quorums."""
+        present = [*self._ends, self._state.member]
+        return self._state.configuration.is_quorum(present) or bool(self._peers_with_longer_logs())
 
     def tick(self, *, has_leader: bool) -> None:
         """Advance the logical clock by one tick."""
         if self.phase in (Phase.TIMED_OUT, Phase.CONFIRMED):
             return
         # A replica that starts long before all others must not use up its wait while no election is possible anyway.
-        if has_leader or not self._ends or not self.awaited():
+        if has_leader or not self._is_election_possible() or not self.awaited():
             self.phase = Phase.OPEN
             self.waited_ticks = 0
             return

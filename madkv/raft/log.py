@@ -11,10 +11,12 @@ from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Entry
 
 
 class OldCopy(MadKVError):
-    """The leader's log lacks a committed entry, so some replica was started from an old copy of its directory.
+    """The leader's log lacks a committed entry. Some replica has lost it, and then helped to elect that leader."""
 
-    That replica lost votes and acknowledgements, which allowed the group to elect a leader without the entry.
-    """
+
+CAUSES_OF_LOSS = (
+    "a replica of this group was started on an old copy of its directory, or has voted with a damaged front file"
+)
 
 
 class LogReader(Protocol):

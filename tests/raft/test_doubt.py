@@ -74,6 +74,12 @@ class VoteTest(SynchronousTestCase):
         group.run(2 * ELECTION, without(1))
         self.assertEqual(group.leaders, [])
 
+    def test_of_five_voters_two_do_not_begin_the_wait(self) -> None:
+        group = after_a_crash({1: [1, 1], 2: [1], 3: [1], 4: [1], 5: [1, 1]}, doubting=(2,))
+        group.run(WAIT + ELECTION, without(1, 4, 5))
+        group.run(2 * ELECTION, without(1, 5))
+        self.assertEqual(group.leaders, [])
+
     def test_a_group_whose_replicas_all_return_is_not_delayed(self) -> None:
         for logs in ([1], [1], [1]), ([1], [1, 1], [1, 1, 1]), ([1, 1], [1], [1]), ([1], [1]), ([1],):
             group = after_a_crash(dict(enumerate(logs, 1)), doubting=(1, 2, 3))

@@ -104,6 +104,14 @@ class RolledBackDiskTest(SynchronousTestCase):
         with self.assertRaisesRegex(OldCopy, "^entry 3 is committed here, and .* has another one: "):
             group.deliver(append(2, (2, 1), [2, 2, 2]))
 
+    def test_so_is_a_failed_consistency_check_at_a_committed_entry(self) -> None:
+        """The follower could otherwise only refuse the same Append for ever."""
+        group = Group(3)
+        group.load(1, [1, 1, 1])
+        group.deliver(append(1, (3, 1), commit=3))
+        with self.assertRaisesRegex(OldCopy, "^entry 3 is committed here, and .* has another one: "):
+            group.deliver(append(2, (3, 2), [2]))
+
     def test_a_rolled_back_replica_neither_votes_nor_campaigns(self) -> None:
         """Replicas 1 and 2 committed entry 3. Replica 1 restarts from a copy without it while replica 2 is down.
         Replica 3 must not be elected.
