@@ -55,3 +55,8 @@ def test_a_valid_history_is_accepted(later: list[Access], timing: Timing) -> Non
 def test_a_violation_is_named(later: list[Access], timing: Timing, why: str) -> None:
     finding = check([PUT, *later], timing)
     assert finding.verdict is Verdict.VIOLATION and why in finding.why
+
+
+def test_many_unknown_outcomes_do_not_exhaust_the_search() -> None:
+    unknown = [call(1, math.inf, leaves=b"%d" % number, seconds=99) for number in range(10, 35)]
+    assert check([PUT, *unknown, call(2, found=b"8")], FAULTY).verdict is Verdict.VIOLATION

@@ -116,13 +116,21 @@ def _search(accesses: Sequence[Access], timing: Timing) -> tuple[Verdict, Access
     """
     by_return = sorted(range(len(accesses)), key=lambda number: accesses[number].returned)
     stack: list[tuple[int, int, Register]] = [(0, 0, ABSENT)]  # bit set of placed accesses, position in `by_return`
-    seen: set[tuple[int, Register]] = set()
+    optional = sum(1 << number for number, access in enumerate(accesses) if access.returned == math.inf)
+    seen: defaultdict[tuple[int, Register], list[int]] = defaultdict(list)  # the sets of optional accesses placed
+
+    def push(placed: int, due: int, register: Register) -> None:
+        """Add a configuration, unless the same state was reached with only some of its optional accesses."""
+        earlier = seen[placed & ~optional, register]
+        if all(each & ~placed for each in earlier):
+            earlier.append(placed & optional)
+            stack.append((placed, due, register))
+
     furthest = 0
-    while stack and len(seen) <= CONFIGURATIONS_MAX:
+    for _ in range(CONFIGURATIONS_MAX):
+        if not stack:
+            break
         placed, due, register = stack.pop()
-        if (placed, register) in seen:
-            continue
-        seen.add((placed, register))
         while due < len(accesses) and placed >> by_return[due] & 1:
             due += 1
         if due == len(accesses) or (horizon := accesses[by_return[due]].returned) == math.inf:
@@ -130,10 +138,10 @@ def _search(accesses: Sequence[Access], timing: Timing) -> tuple[Verdict, Access
         furthest = max(furthest, due)
         # The stack tries these last to first: expiry and calls with unknown outcomes only if nothing else helps.
         if register[1] is not None and timing.least_left(register[1], horizon) <= 0:
-            stack.append((placed, due, ABSENT))
+            push(placed, due, ABSENT)
         for number in sorted(_eligible(accesses, placed, horizon), key=lambda each: -accesses[each].returned):
             if _fits(accesses[number], register, timing):
-                stack.append((placed | 1 << number, due, _after(accesses[number], register)))
+                push(placed | 1 << number, due, _after(accesses[number], register))
     return Verdict.UNDECIDED if stack else Verdict.VIOLATION, accesses[by_return[furthest]]
 
 
