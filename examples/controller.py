@@ -1,6 +1,9 @@
 """A controller that accounts for disk volumes. Each key `volumes/NAME` has a size in GB.
 
-It keeps their sum in `usage/total`, and a log of its changes under `usage/log/`. Run any number of copies.
+It keeps their sum in `usage/total`, and a log of its changes under `usage/log/`. Run any number of copies:
+
+    MADKV_ADDRESS=127.0.0.1:3777 python examples/controller.py
+
 test_controller.py tests it, and docs/use/controller.md explains both.
 """
 

@@ -50,12 +50,12 @@ RUN_HERE = (
 class Process:
     """A process whose output is drained by threads, so that it never blocks on a pipe. Use it as a context manager."""
 
-    def __init__(self, command: Sequence[str | Path], env: Mapping[str, str] | None = None) -> None:
+    def __init__(self, command: Sequence[str | Path], env: Mapping[str, str] | None = None, cwd: Path = ROOT) -> None:
         self.lines: dict[str, list[str]] = {"stdout": [], "stderr": []}
         self._said = threading.Condition()
         self._process = forking.popen(
             command,
-            cwd=ROOT,
+            cwd=cwd,
             env=env,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

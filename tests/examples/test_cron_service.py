@@ -5,13 +5,11 @@ import os
 import re
 import signal
 import subprocess
-import sys
 import textwrap
-from pathlib import Path
 
 import pytest
 
-from tests.examples.running import DEFAULT_ADDRESS
+from tests.examples.running import DEFAULT_ADDRESS, reader_environment
 from tests.processes import ROOT
 from tests.waiting import wait_until
 from tools.harness.ports import free_port_range
@@ -31,11 +29,10 @@ def test_the_excerpts_are_those_of_the_example():
 def test_the_commands_test_the_service_and_run_it_with_tls(tmp_path):
     def run(block):
         script = block.replace(DEFAULT_ADDRESS, address)
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         done = subprocess.run(
             ["bash", "-ec", script],
             cwd=tmp_path,
-            env=os.environ | {"PATH": path},
+            env=reader_environment(),
             capture_output=True,
             text=True,
             check=False,

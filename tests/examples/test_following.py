@@ -1,16 +1,14 @@
 """The controller of docs/use/controller.md, and the Node loop of docs/use/redis.md, work as their pages say."""
 
-import os
 import re
 import signal
 import subprocess
-import sys
 import textwrap
-from pathlib import Path
 
 import pytest
 
 from madkv.client.blocking import BlockingClient
+from tests.examples.running import DEFAULT_ADDRESS, reader_environment
 from tests.processes import ROOT, Process
 from tests.waiting import wait_until
 from tools.harness.gateway import running_gateway
@@ -18,8 +16,8 @@ from tools.harness.gateway import running_gateway
 PAGE = (ROOT / "docs/use/controller.md").read_text()
 
 
-def output_of(line, directory):
-    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+def output_of(line, directory, **variables):
+    environment = reader_environment() | variables
     done = subprocess.run(["bash", "-ec", line], cwd=directory, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -40,21 +38,29 @@ def test_the_controller_passes_its_own_tests(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_controller_prints_the_transcript_and_resumes_after_a_kill(machine, monkeypatch, tmp_path):
-    monkeypatch.setenv("MADKV_ADDRESS", machine.address)
-    command = [sys.executable, str(ROOT / "examples/controller.py")]
-    (transcript,) = re.findall(r"```console\n(.*?)```", PAGE, re.S)
+def test_the_controller_prints_the_transcript_and_resumes_after_a_kill(machine, tmp_path):
+    section = PAGE.partition("## Run it\n")[2].partition("\n## ")[0]
+    (start,) = re.findall(r"```sh\n(.*?)```", section, re.S)
+    (transcript,) = re.findall(r"```console\n(.*?)```", section, re.S)
+    # With `exec`, a signal reaches the controller instead of its shell.
+    command = ["bash", "-c", f"exec env {start.replace(DEFAULT_ADDRESS, machine.address)}"]
+
+    def total_while_running(controller):
+        assert controller.is_running, controller.output
+        return store.get("usage/total")
+
     with BlockingClient(machine.address) as store:
-        with Process(command) as controller:
-            wait_until(lambda: store.get("usage/total"))
+        with Process(command, reader_environment()) as controller:
+            wait_until(lambda: total_while_running(controller))
             for line, printed in re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", transcript, re.M):
                 if "usage/" in line:
                     wait_until(lambda: store.count(prefix="usage/log/") == 4)
-                assert output_of(line, tmp_path).splitlines() == printed.splitlines()
+                # The variable stands in for the default address of the `madkv` command.
+                assert output_of(line, tmp_path, MADKV_ADDRESS=machine.address).splitlines() == printed.splitlines()
             controller.signal(signal.SIGKILL)
         store.put("volumes/b", "6")
-        with Process(command):
-            wait_until(lambda: store.get("usage/total") == b"6")
+        with Process(command, reader_environment()) as controller:
+            wait_until(lambda: total_while_running(controller) == b"6")
         assert [entry for _, entry in store.scan(prefix="usage/log/")][3:] == [b"a -10", b"b +1"]
 
 

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from tests.examples.running import check_program, current_programs, released_programs
+from tests.examples.running import Program, check_program, current_programs, released_programs
 from tests.processes import StoreProcess
 from tests.released.breaks import BREAKS
 from tools.harness import released
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 CURRENT = current_programs()
 RELEASED = released_programs()
-CHANGED = [name for name, code in RELEASED.items() if code not in CURRENT.values()]
+CHANGED = [name for name, program in RELEASED.items() if program not in CURRENT.values()]
 """The released programs that are not in today's manual."""
 WRAP_IN_TLS = """
 import os, pathlib
@@ -34,10 +34,11 @@ def with_tls(endpoint):
 """What wire.md tells the reader to add to an AMP script. Other programs find their certificate by themselves."""
 
 
-def check(code: str, machine: StoreProcess) -> None:
+def check(program: Program, machine: StoreProcess) -> None:
+    code = program.code
     if "MADKV_CERTIFICATES" in os.environ and "connectProtocol(TCP4" in code:
         code = WRAP_IN_TLS + re.sub(r"TCP4ClientEndpoint\(.*?\)", r"with_tls(\g<0>)", code)
-    check_program(code, machine.address)
+    check_program(program._replace(code=code), machine.address)
 
 
 @pytest.mark.gate

@@ -104,7 +104,8 @@ def use_{kind}(it: madkv.{kind}) -> object:
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with one file for each program."""
-    programs = current_programs() | {"lookups": LOOKUPS, "mistake": MISTAKE, "lone_bounds": LONE_BOUNDS}
+    programs = {name: program.code for name, program in current_programs().items()}
+    programs |= {"lookups": LOOKUPS, "mistake": MISTAKE, "lone_bounds": LONE_BOUNDS}
     programs |= {path.stem: path.read_text() for path in ROOT.glob("examples/*.py")}
     programs["cron_tac"] = (ROOT / "examples/cron.tac").read_text()
     for path in DOCUMENTS:

@@ -38,8 +38,9 @@ def test_a_description_without_a_number_gives_the_default():
 
 @pytest.mark.slow
 def test_the_manuals_script_is_led_to_the_last_replica(tmp_path):
-    (script,) = [code for code in current_programs().values() if "except NotLeader" in code]
+    (script,) = [each for each in current_programs().values() if "except NotLeader" in each.code]
     with Machines(tmp_path, 3) as store:
         store.grow(3)
         assert madkv("transfer-leader", "s0.2", "--address", store.address).returncode == 0
-        check_program(script.replace("number + 1 if error.leader is None else ", ""), store.address.split(",")[0])
+        code = script.code.replace("number + 1 if error.leader is None else ", "")
+        check_program(script._replace(code=code), store.address.split(",")[0])
