@@ -163,7 +163,8 @@ MUTATIONS: ByTitle = {
             REFUSALS,
             [("[ASK_AGAIN if refusal is None else refusal for", "[refusal or refusals[0] for")],
         ),
-        ("get_many across two prefixes is denied", PERMISSIONS, [("(spans_keys and start", "(False and start")]),
+        ("get_many across two prefixes is denied", PERMISSIONS, [("and spans_keys and start", "and False and start")]),
+        ("a position passes withheld changes", PERMISSIONS, [(" and not request.wants_versions", "")]),
         (
             "the retry of an executed write is denied",
             PERMISSIONS,
