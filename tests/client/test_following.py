@@ -1,12 +1,20 @@
 """`follow` and FollowService: each change takes effect in the store exactly once."""
 
+import contextlib
+import os
+import subprocess
+import sys
+
 import pytest
 from pytest_twisted import ensureDeferred
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults
 from twisted.internet.task import deferLater
+from twisted.logger import capturedLogs, formatEvent
 
-from madkv import Abandoned, ElectionService, FollowService, InvalidArgument
+from madkv import Abandoned, ElectionService, FollowService, InvalidArgument, OutOfSpace, TimedOut
 from madkv.client.coordination.following import IDLE_POLLS
+from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.twisted import services
 from madkv.limits import VALUE_BYTES_MAX, WATCH_SECONDS_MAX
 from tests.client.any_client import KEYS
 from tests.client.cluster_in_process import FACES, MANY, ONE, ClientOf, Cluster, failure_of, network
@@ -176,6 +184,136 @@ class FollowTests(OnAClock):
         self.write(kb="2")
         self.assertEqual("start ka=1", self.logged())
 
+    def test_a_stuck_service_keeps_naming_its_change(self):
+        self.patch(services, "REMINDER_SECONDS", 4)
+        self.write(ka="bad", kb="worse")
+        service = FollowService(self.store, "name", lambda txn, change: int(change.value or 0), prefix="k")
+        with capturedLogs() as events:
+            service.startService()
+            for _ in range(5):
+                self.other.add("unrelated")
+                self.advance(2)
+            lines = [formatEvent(event) for event in events if "log_failure" in event]
+            self.assertEqual([True] * 3, ["of ka; to skip it" in line for line in lines])
+            self.write(name=lines[0].split()[-1])
+            self.advance(1)
+        self.assertIn("of kb; to skip it", formatEvent(events[-1]))
+        self.assertEqual(4, len(self.flushLoggedErrors(ValueError)))
+
+    def test_a_failure_at_a_start_marker_cannot_be_skipped(self):
+        error = ValueError()
+        self.write(ka="1")
+        for _ in range(2):
+            self.error(self.follow(lambda txn, change: fail(error)), ValueError)
+        self.assertEqual(["the follower name has failed at a start marker"], error.__notes__)
+
+    def fill_disks(self):
+        """Refuse all transactions. Return a function that makes space again."""
+
+        async def refuse(*_):
+            raise OutOfSpace("too few replicas have disk space")
+
+        return self.patch(StoreOps, "write", refuse).restore
+
+    def test_a_follower_waits_for_disk_space_and_merges_nothing_that_it_has_received(self):
+        following = self.follow()
+        make_space = self.fill_disks()
+        self.write(ka="1")
+        self.write(ka="2")
+        self.server.force_gap()
+        self.advance(30)
+        make_space()
+        self.advance(1)
+        self.assertNoResult(following)
+        self.assertEqual("start ka=1 ka=2", self.logged())
+        self.assertEqual(1, sum("disk space" in notice for notice in self.notices))
+
+    def test_an_idle_follower_keeps_watching_while_the_disks_are_full(self):
+        following = self.follow()
+        make_space = self.fill_disks()
+        for _ in range(2):
+            self.write(other="1")
+            self.write(other=None)
+            self.advance((IDLE_POLLS + 1) * WATCH_SECONDS_MAX)
+        self.server.force_gap(forget_deletions=True)
+        make_space()
+        self.write(ka="1")
+        self.advance(1)
+        self.assertNoResult(following)
+        self.assertEqual("start ka=1", self.logged())
+
+    def test_an_outage_is_one_also_if_the_function_wraps_it(self):
+        outages = [TimedOut(), OutOfSpace()]
+
+        async def flaky(txn, change):
+            if outages:
+                await gatherResults([fail(outages.pop())], consumeErrors=True)
+            log(txn, change)
+
+        following = self.follow(flaky)
+        self.advance(2)
+        self.assertNoResult(following)
+        self.assertEqual("start", self.logged())
+
+    def test_the_position_is_stored_once_a_catch_up_is_complete(self):
+        self.write(ka="1")
+        self.cancel(self.follow())
+        self.write(other="1")
+        self.write(other=None)
+        self.server.force_gap()
+        before = self.result(self.other.get("name"))
+        self.cancel(self.follow())
+        after = self.result(self.other.get("name"))
+        self.assertNotEqual(before, after)
+        self.cancel(self.follow())
+        self.assertEqual(after, self.result(self.other.get("name")))
+
+    def stop_in_attempt(self, attempt, then_waits=False):
+        """Let a service's function stop it at the first change of a batch. Check that nothing more is handled."""
+        calls, stops = [], []
+
+        async def handle(txn, change):
+            calls.append(change.key)
+            await txn.get("busy")
+            log(txn, change)
+            if change.key == b"kc" and calls.count(b"kc") < attempt:
+                await self.other.add("busy")
+            elif change.key == b"kc":
+                stops.append(service.stopService())
+                if then_waits:
+                    with contextlib.suppress(CancelledError):
+                        await Deferred()
+
+        self.write(ka="1", kb="2", kc="3", kd="4", ke="5", kf="6")
+        service = FollowService(self.store, "name", handle, prefix="k")
+        service.startService()
+        self.advance(10)
+        self.result(*stops)
+        self.assertEqual(b"kc", calls[-1])
+        self.assertEqual("start ka=1 kb=2", self.logged())
+
+    def test_the_function_can_stop_its_service(self):
+        self.stop_in_attempt(1)
+
+    def test_the_function_can_stop_its_service_after_a_conflict(self):
+        self.stop_in_attempt(2)
+
+    def test_a_function_that_has_stopped_its_service_is_cancelled(self):
+        self.stop_in_attempt(2, then_waits=True)
+
+    def test_a_function_that_catches_its_cancellation_gets_no_further_change(self):
+        calls = []
+
+        async def handle(txn, change):
+            calls.append(change.key)
+            if change.key == b"ka":
+                with contextlib.suppress(CancelledError):
+                    await Deferred()
+
+        self.write(ka="1", kb="2")
+        self.cancel(self.follow(handle))
+        self.assertEqual([None, b"ka"], calls)
+
     def test_the_next_leader_goes_on_from_the_stored_position(self):
         elections = [ElectionService(store, "leader") for store in (self.store, self.other)]
         for election, store in zip(elections, (self.store, self.other), strict=True):
@@ -238,6 +376,30 @@ async def test_closing_the_client_ends_a_follower_that_pauses_in_an_outage(face,
         await wait_in_reactor(network, lambda: any("the follower" in notice for notice in store.notices))
         await store.close()
         assert isinstance(await failure_of(following.addTimeout(10, network)), Abandoned)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [b"-it's a $name", b"caf\xc3\xa9\n\xff1"])
+def test_the_command_in_the_error_skips_the_change_once(madkv_store, madkv_address, name):
+    def add(txn, change):
+        if change.value == b"end":
+            raise EOFError
+        txn.put("total", str(int(txn.get("total") or 0) + int(change.value or 0)))
+
+    def run(command):
+        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+        environment = {**os.environ, "MADKV_ADDRESS": madkv_address, "PATH": path}
+        return subprocess.run(["bash", "-c", command], env=environment, timeout=60).returncode
+
+    madkv_store.put_many({"k1": "1", "k2": "bad", "k3": "2", "k4": "end"})
+    with pytest.raises(ValueError, match=r"has failed at version [0-9]+ of k2") as raised:
+        madkv_store.follow(name, add, prefix="k")
+    command = raised.value.__notes__[0].partition("its store: ")[2]
+    assert run(command) == 0
+    with pytest.raises(EOFError):
+        madkv_store.follow(name, add, prefix="k")
+    assert madkv_store.get("total") == b"3"
+    assert run(command) == 1
 
 
 def test_a_blocking_follower_refuses_a_coroutine_function(store):

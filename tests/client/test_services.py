@@ -7,7 +7,16 @@ import pytest
 from twisted.application.service import Service
 from twisted.internet.task import deferLater
 
-from madkv import Abandoned, ElectionService, InvalidArgument, RegistrationService, StoreService, WatchService
+from madkv import (
+    Abandoned,
+    ElectionService,
+    InvalidArgument,
+    OutOfSpace,
+    RegistrationService,
+    StoreService,
+    TimedOut,
+    WatchService,
+)
 from tests.client.in_memory import OnAClock
 from tests.processes import StoreProcess
 
@@ -193,6 +202,68 @@ class StoreServiceTests(OnAClock):
         self.advance(1)
         self.assertEqual(1, len(self.flushLoggedErrors(AssertionError)))
         self.assertEqual([None, b"jobs/a", b"jobs/b"], self.seen)
+
+
+class WatchServiceTests(OnAClock):
+    def setUp(self):
+        super().setUp()
+        self.result(self.other.put_many({"jobs/a": "", "jobs/b": "", "jobs/c": ""}))
+        self.seen = []
+
+    def handle_once_there_is_space(self, change):
+        if change.key == b"jobs/b" and self.clock.seconds() < 10:
+            raise OutOfSpace("too few replicas have disk space")
+        self.seen.append(change.key)
+
+    def test_the_service_skips_nothing_while_the_disks_are_full(self):
+        WatchService(self.store.watch(prefix="jobs/"), self.handle_once_there_is_space).startService()
+        self.advance(11)
+        self.assertEqual([None, b"jobs/a", b"jobs/b", b"jobs/c"], self.seen)
+
+    def test_each_waits_for_disk_space_and_reports_that_once(self):
+        each = self.store.watch(prefix="jobs/").each(self.handle_once_there_is_space)
+        self.advance(11)
+        self.assertNoResult(each)
+        self.assertEqual([None, b"jobs/a", b"jobs/b", b"jobs/c"], self.seen)
+        self.assertEqual(1, sum("disk space" in notice for notice in self.notices))
+
+    def test_closing_the_watch_ends_the_wait_for_disk_space(self):
+        watch = self.store.watch(prefix="jobs/")
+        each = watch.each(self.handle_once_there_is_space)
+        self.advance(2)
+        watch.close()
+        self.advance(1)
+        self.error(each, Abandoned)
+
+    def stop_after_an_outage(self, parent=None):
+        """Let the function stop its service, or that service's parent, when it gets an item for the second time."""
+        stops = []
+
+        def handle(change):
+            self.seen.append(change.key)
+            if self.seen == [None, b"jobs/a"]:
+                raise TimedOut
+            if change.key == b"jobs/a":
+                stops.append(top.stopService())
+
+        top = service = WatchService(self.store.watch(prefix="jobs/"), handle)
+        if parent is not None:
+            service.setServiceParent(parent)
+            top = parent
+        top.startService()
+        self.advance(2)
+        self.result(*stops)
+        self.assertEqual([None, b"jobs/a", b"jobs/a"], self.seen)
+
+    def test_the_function_can_stop_its_service_in_a_retry(self):
+        self.stop_after_an_outage()
+
+    def test_the_function_can_stop_its_election(self):
+        self.stop_after_an_outage(ElectionService(self.store, "leader"))
+        self.assertIsNone(self.result(self.other.lock_holder("leader")))
+
+    def test_the_function_can_stop_its_store_service(self):
+        self.stop_after_an_outage(StoreService(self.store))
 
 
 NEIGHBOURS = """

@@ -178,9 +178,18 @@ class BlockingBase(BaseClient):
                 raise Abandoned(CLOSED)
             return call(argument)
 
-        get, commit, next_item = [partial(unless_closed, call) for call in (self._call_get, transact, next)]
-        notice = partial(_notify, self._notice)
-        _complete(follower.run(Access(get, commit, self._new_watch, next_item, time.sleep, notice, Abandoned)))
+        access = Access(
+            read=partial(unless_closed, self._call_read),
+            transact=partial(unless_closed, transact),
+            new_watch=self._new_watch,
+            next_item=partial(unless_closed, next),
+            pause=time.sleep,
+            notice=partial(_notify, self._notice),
+            now=time.monotonic,
+            timeout=self._timeout,
+            check_cancelled=lambda: None,
+        )
+        _complete(follower.run(access))
 
     def _call_close(self) -> None:
         self.__state().close()

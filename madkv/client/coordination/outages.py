@@ -1,8 +1,13 @@
 """Tells whether a program's function has failed because of an outage, or by a fault of its own. No I/O."""
 
-from madkv.errors import LeaseLost, OutcomeUnknown, TimedOut
+from madkv.errors import LeaseLost, OutcomeUnknown, OutOfSpace, TimedOut
 
-OUTAGES = LeaseLost, OutcomeUnknown, TimedOut
+OUTAGES = LeaseLost, OutcomeUnknown, OutOfSpace, TimedOut
+
+
+def is_only(error: BaseException, *kinds: type[BaseException]) -> bool:
+    """Return whether all `causes` of an error are of these kinds."""
+    return all(isinstance(each, kinds) for each in causes(error))
 
 
 def causes(error: BaseException) -> list[BaseException]:

@@ -151,7 +151,7 @@ class TwistedBase(InFlightClient):
         return Deferred.fromCoroutine(self._campaign(new_lock, function))
 
     def _call_follow(self, follower: Follower) -> Deferred[None]:
-        return Deferred.fromCoroutine(self._follow(follower))
+        return Deferred.fromCoroutine(self._follow(follower, RETRY_SECONDS_MIN))
 
     def _call_close(self) -> Deferred[None]:
         return self._call_in_steps(lambda calls: calls.close())

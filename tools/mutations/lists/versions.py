@@ -55,7 +55,7 @@ MUTATIONS: ByTitle = {
         (
             "a follower does not compare the stored position",
             "client/coordination/following.py",
-            [("if await _result(txn.get(self.name)) != stored:", "if False:")],
+            [("if await _result(txn.get(self.name)) != batch.stored:", "if False:")],
         ),
     ],
     "no ordered key appears below one that was seen": [
