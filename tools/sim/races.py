@@ -2,6 +2,7 @@
 
 A busy cluster hides some faults: a read of several partitions starts over whenever any of its keys has changed, so it
 rarely accepts the one wrong result. Here nothing else changes. The calls and their checks are those of `coordination`.
+Afterwards, all kinds of read race a two-phase commit (`probes`).
 """
 
 from itertools import combinations
@@ -11,15 +12,20 @@ from tools.sim.cluster_clients import ClientHost
 from tools.sim.cluster_simulation import HEALED_SECONDS_MAX, ClusterSimulation
 from tools.sim.coordination import CoordinationSimulation, Ledger, Worker
 from tools.sim.impatience import EVENT
+from tools.sim.probes import MUST_HAPPEN_IN_COMMITS, Generations, Probe
 
 RACES = 100
+PROBES = 30
+PROBE_SECONDS_MAX = 10.0
+RECOVERY_LAG_SECONDS = 0.3
+"""Between the servers, during the probes. If a commit's last message is lost, its locks then outlast a read's wait."""
 LAG_SECONDS = 0.02
 LAG_CHANCES = 0.1, 0.6
 """Of other links, and of those of the first caller. The second can then overtake it."""
 EVENTS_MAX = 14
 """The second call begins after at most this many events in the first one's process: enough for a backup to open."""
 LOSS_CHANCE = 0.5
-MUST_HAPPEN = "races: one-way message lost", "races: run"
+MUST_HAPPEN = "races: one-way message lost", "races: run", *MUST_HAPPEN_IN_COMMITS
 
 
 class RaceSimulation(ClusterSimulation):
@@ -45,6 +51,24 @@ class RaceSimulation(ClusterSimulation):
         self.loops = list(workers)
         for _ in range(RACES):
             self._race(first, *workers)
+        self._probe_commits(first, second)
+
+    def _probe_commits(self, reader: ClientHost, writer: ClientHost) -> None:
+        servers: dict[bytes, str] = {}
+        for group in self.partitions:
+            # A scan takes a request for each range that it spans, and the first ones are adjacent.
+            first_range = group.owned[max(group.owned)][0]
+            servers[first_range.start + b"!"] = group.nodes[0].host
+        self.internet.lags = dict.fromkeys(map(frozenset, combinations(servers.values(), 2)), RECOVERY_LAG_SECONDS)
+        probe = Probe(reader, Generations(writer, servers))
+
+        async def repeat() -> None:
+            for _ in range(PROBES):
+                await probe.meet_commit(servers)
+
+        ended: list[None] = []
+        probe.start(repeat()).addCallback(ended.append)
+        self._until(lambda: bool(ended), PROBES * PROBE_SECONDS_MAX, lambda: "a call of a probe never ends")
 
     def _lose_one_way_messages(self, host: ClientHost) -> None:
         """Drop some of the requests that need no response, as the client does while it has no connection."""
