@@ -88,3 +88,31 @@ def test_a_pickled_change_keeps_its_attributes(protocol):
 def test_the_pickles_of_earlier_releases_load(module):
     change = pickle.loads(b"\x80\x03c%b\nChange\nC\x01kC\x01v\x86\x81." % module)
     assert type(change) is Change and change == (b"k", b"v") and not change.is_start and not change.is_merged
+
+
+def test_a_test_can_construct_a_change_with_all_attributes():
+    change = Change(b"k", b"v", version=7, position="p", is_merged=True, is_repeat=True)
+    assert (change, change.version, change.position) == ((b"k", b"v"), 7, "p")
+    assert change.is_merged and change.is_repeat and not change.is_expired
+    assert Change(b"k", None, is_expired=True).is_expired
+    plain = Change(b"k", None)
+    assert (plain.version, plain.is_expired, plain.is_merged, plain.is_repeat) == (0, False, False, False)
+    diff = Diff(b"k", b"new", previous=b"old", version=3)
+    assert (diff.previous, diff.version) == (b"old", 3)
+
+
+def test_a_change_with_another_key_keeps_its_attributes():
+    change = with_facts(Change, b"b", b"1")
+    shorter = change._replace(key=b"")
+    assert (shorter, shorter.version, shorter.position) == ((b"", b"1"), 7, change.position)
+
+
+def test_a_position_after_a_start_marker_remembers_the_highest_numbers():
+    whole = [(b"", None)]
+    before = Position((b"", None), b"12345678").raised(whole, None, 5).raised(whole, b"m", 9)
+    listing = Position.decode(before.started_over().raised(whole, b"c", 20).encode(), (b"", None))
+    again = Position.decode(listing.started_over().encode(), (b"", None))
+    assert [again.earlier.number_of(key) for key in (b"a", b"d", b"x")] == [20, 9, 5]
+    assert again.has_had(b"d", 9) and not again.has_had(b"x", 6) and not again.has_had(b"d", 0)
+    complete = again.raised(whole, None, 30)
+    assert Position.decode(complete.encode(), (b"", None)) == Position((b"", None), b"12345678", (b"",), (30,))

@@ -34,7 +34,7 @@ class Diffs(BatchedChanges):
         is_gap = False
         if changes[0].is_start:
             is_gap, listed = bool(self._known), {change.key: change for change in changes[1:]}
-            facts = ABSENT, ABSENT, True, changes[0]._known()[3]
+            facts = ABSENT, ABSENT, True, changes[0]._facts[3]
             gone = [new_change(Change, key, None, facts) for key in sorted(self._known) if key not in listed]
             changes = [*gone, *changes[1:]]
         for change in changes:
@@ -43,7 +43,7 @@ class Diffs(BatchedChanges):
             if change.value is not None:
                 self._known[change.key] = change.value
             if change.value != previous:
-                number, version, is_merged, locate = change._known()
+                number, version, is_merged, locate = change._facts
                 facts = number, version, is_gap or is_merged, locate
                 diff = new_change(Diff, change.key, change.value, facts)
                 diff.previous = previous
