@@ -76,7 +76,7 @@ def _watch(commands: Commands) -> None:
     command = add_command(
         commands,
         "watch",
-        "shell.watch:watch prefix server managers after json",
+        "shell.watch:watch prefix server managers after json idle_positions",
         "print all pairs, and then each change as it happens",
         "Each line is PUT KEY VALUE or DELETE KEY, with escapes as in `madkv shell`. A word that is empty, or has a "
         "space or a quote, is in double quotes. A START line invalidates all earlier lines and is followed by all "
@@ -85,11 +85,16 @@ def _watch(commands: Commands) -> None:
     )
     command.add_argument("prefix", nargs="?", default="", metavar="PREFIX", help="only keys with this prefix")
     command.add_argument(
-        "--json", action="store_true", help="print JSON Lines with each change's type, key, value, version and position"
+        "--json",
+        action="store_true",
+        help="print JSON Lines with each change's type, key, value, version and position, and whether it is a repeat",
     )
     command.add_argument(
-        "--after", metavar="POSITION", help="go on after the change with this position, which --json has printed"
+        "--idle-positions",
+        action="store_true",
+        help="like --json, and also print the position as it advances while no key with the prefix changes",
     )
+    command.add_argument("--after", metavar="POSITION", help="go on after this position, which --json has printed")
     add_store(command)
 
 

@@ -3,7 +3,7 @@
 Versions are sent as text, because JavaScript's numbers could not hold all of them.
 """
 
-from madkv.gateway.commands.table import Kind, command
+from madkv.gateway.commands.table import SYNTAX_ERROR, Kind, command
 from madkv.gateway.keyspace import Keyspace
 from madkv.gateway.names import HEAD_BYTES, name_of, stored_key, stored_value, value_in
 from madkv.gateway.numbers import at_least
@@ -14,14 +14,20 @@ from madkv.gateway.view import Session, check_length
 WAIT_MS_MAX = 3_600_000
 
 
-@command("madkv.watch", 4, Kind.KEYSPACE)
-async def watch(keyspace: Keyspace, session: Session, start: bytes, position: bytes, milliseconds: bytes) -> Reply:
+@command("madkv.watch", -4, Kind.KEYSPACE)
+async def watch(
+    keyspace: Keyspace, session: Session, start: bytes, position: bytes, milliseconds: bytes, *options: bytes
+) -> Reply:
+    # The fifth field is optional, because programs unpack exactly four.
+    with_repeats = [option.lower() for option in options] == [b"withrepeats"]
+    if options and not with_repeats:
+        raise Error(SYNTAX_ERROR)
     wrong = f"ERR the timeout is 1 to {WAIT_MS_MAX} milliseconds"
     if (wait_ms := at_least(1, milliseconds, wrong)) > WAIT_MS_MAX:
         raise Error(wrong)
     if len(name_of(session.prefix, start)) > HEAD_BYTES:
         raise Refusal(f"a watched prefix has at most {HEAD_BYTES} bytes, including that of the database")
-    return await keyspace.polls.poll(session, start, position, wait_ms / 1000)
+    return await keyspace.polls.poll(session, start, position, wait_ms / 1000, with_repeats)
 
 
 @command("madkv.get", 2, Kind.KEYSPACE)

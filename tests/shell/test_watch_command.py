@@ -4,11 +4,15 @@ import json
 import os
 import subprocess
 import sys
+from typing import Any
 
 import pytest
+from twisted.internet.defer import CancelledError
+from twisted.internet.task import Clock
 
-from madkv import cli
+from madkv import Change, cli
 from madkv.client.blocking import BlockingClient
+from madkv.contrib.twisted_testing import InMemoryStore
 from madkv.shell import watch
 from tests.processes import ServerProcess, free_address
 
@@ -38,31 +42,70 @@ def test_an_oversized_prefix_is_refused(capfd: pytest.CaptureFixture[str]) -> No
     assert capfd.readouterr() == ("", "madkv: the bounds of a range have at most 511 bytes; one has 512\n")
 
 
-def test_it_goes_on_after_a_position_that_it_has_printed(
-    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def printed(count: int, *words: str) -> list[dict[str, object]]:
-        lines: list[str] = []
+def printed(count: int, server: ServerProcess, *words: str) -> list[dict[str, Any]]:
+    """Return the first lines of `madkv watch`, which are JSON."""
+    lines: list[str] = []
 
-        def print_some(line: str, flush: bool) -> None:
-            lines.append(line)
-            if len(lines) == count:
-                raise EOFError
+    def print_some(line: str, flush: bool) -> None:
+        lines.append(line)
+        if len(lines) == count:
+            raise EOFError
 
-        monkeypatch.setattr(watch, "print", print_some, raising=False)
-        with pytest.raises(EOFError):
-            cli.main(["watch", "resumed.", "--json", "--server", server.address, *words])
-        return list(map(json.loads, lines))
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(EOFError):
+        patch.setattr(watch, "print", print_some, raising=False)
+        cli.main(["watch", "--server", server.address, *words])
+    return list(map(json.loads, lines))
 
+
+def test_it_goes_on_after_a_position_that_it_has_printed(server: ServerProcess) -> None:
     with BlockingClient(server.address) as client:
         version = client.put_if("resumed.a", "1", version=0)
-        start, put = printed(2)
+        start, put = printed(2, server, "resumed.", "--json")
         client.delete("resumed.a")
-    [delete] = printed(1, "--after", str(put["position"]))
+    [delete] = printed(1, server, "resumed.", "--json", "--after", put["position"])
     assert len({each.pop("position") for each in (start, put, delete)}) == 3
     assert start == {"type": "start"}
-    assert put == {"type": "put", "key": "resumed.a", "value": "1", "version": str(version), "merged": False}
-    assert delete == {"type": "delete", "key": "resumed.a", "version": "0", "merged": False}
+    flags = {"merged": False, "repeat": False}
+    assert put == {"type": "put", "key": "resumed.a", "value": "1", "version": str(version), **flags}
+    assert delete == {"type": "delete", "key": "resumed.a", "version": "0", **flags}
+
+
+def test_the_position_of_an_idle_prefix_advances(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "IDLE_SECONDS", 0.01)
+    with BlockingClient(server.address) as client:
+        client.put("idle.a", "1")
+        _, put = printed(2, server, "idle.", "--idle-positions")
+        client.put("unrelated", "1")
+        [idle] = printed(1, server, "idle.", "--idle-positions", "--after", put["position"])
+        client.put("idle.b", "2")
+    assert idle.keys() == {"type", "position"} and idle["type"] == "idle"
+    assert idle["position"] != put["position"]
+    [later] = printed(1, server, "idle.", "--idle-positions", "--after", idle["position"])
+    assert later["key"] == "idle.b"
+
+
+def test_json_flags_a_write_that_comes_again_after_a_start_marker() -> None:
+    store = InMemoryStore(Clock())
+    client = store.client()
+    changes: list[Change] = []
+
+    def watch_briefly(after: str | None) -> None:
+        following = client.watch(after=after).each(changes.append)
+        store.advance()
+        following.addErrback(lambda failure: failure.trap(CancelledError))
+        following.cancel()
+
+    client.put_many({"had": "1", "gone": "1"})
+    store.advance()
+    watch_briefly(None)
+    client.delete("gone")
+    client.put("new", "1")
+    store.advance()
+    store.force_gap(forget_deletions=True)
+    watch_briefly(changes[-1].position)
+    store.close()
+    lines = [json.loads(watch._as_json(change)) for change in changes[-2:]]
+    assert [(line["key"], line["repeat"]) for line in lines] == [("had", True), ("new", False)]
 
 
 def test_a_damaged_position_is_refused(capfd: pytest.CaptureFixture[str]) -> None:
