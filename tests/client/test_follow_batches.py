@@ -175,6 +175,21 @@ class BatchSizeTests(BacklogTestCase):
         self.advance(2)
         self.assertGreater(self.values("last"), [b"k062"])
 
+    def test_batches_grow_although_each_first_attempt_has_a_conflict(self):
+        attempts = []
+
+        async def handle(txn, change):
+            await txn.get("price")
+            if txn not in attempts:
+                attempts.append(txn)
+                if len(attempts) % 2:
+                    await self.other.add("price")
+
+        self.add_backlog([""] * 63)
+        self.store.follow("name", handle, prefix="k")
+        self.advance(2)
+        self.assertEqual(2 * 6, len(attempts))
+
     def test_a_batch_stays_within_the_timeout(self):
         self.add_backlog([""] * 30)
         calls = self.follow_slowly(lambda change: 0.1, self.server.client(timeout=0.5, notice=self.notices.append))
