@@ -15,15 +15,18 @@ from madkv.operate.backups.remote_view import MOVED, ReadViewLost
 from tools.sim.world import World
 
 REPEATED = MOVED, SOLE_VOTER_DAMAGED
+ALL_KEYS = KeyRange()
 MUST_HAPPEN = "backup: taken", "backup: waited for a moment", "backup: begun again"
 
 
-async def back_up(world: World, new_client: Callable[[], TwistedClient]) -> dict[bytes, bytes]:
-    """Return the pairs in a backup. After an error that asks the operator to repeat the command, do so."""
+async def back_up(
+    world: World, new_client: Callable[[], TwistedClient], keys: KeyRange = ALL_KEYS
+) -> dict[bytes, bytes]:
+    """Return the pairs in a backup or an export. After an error that asks the operator to repeat the command, do so."""
     while True:
         client = new_client()  # Like the command, each attempt has connections of its own.
         try:
-            pairs = await _attempt(world, client)
+            pairs = await _attempt(world, client, keys)
         except MadKVError as error:
             lacks_right = "is for operators" in str(error)  # until a partition has its first table of rights
             if not (isinstance(error, (ReadViewLost, TimedOut)) or str(error) in REPEATED or lacks_right):
@@ -35,14 +38,14 @@ async def back_up(world: World, new_client: Callable[[], TwistedClient]) -> dict
             return pairs
 
 
-async def _attempt(world: World, client: TwistedClient) -> dict[bytes, bytes]:
+async def _attempt(world: World, client: TwistedClient, wanted: KeyRange) -> dict[bytes, bytes]:
     random.seed(world.rng.random())  # for the reader's jitter
     records: list[Record] = []
     async with client:
         calls = client._calls
         calls.wait_timeout = LEADERLESS_SECONDS_MAX  # as in `AdminClient.run`
         await calls.ensure_map()
-        await read_once(calls, lambda _, page: records.extend(page), KeyRange())
+        await read_once(calls, lambda _, page: records.extend(page), wanted)
         world.counts["backup: waited for a moment"] += next(calls.turns) > 2  # Each attempt draws a number.
     keys = [key for key, _, _ in records]
     assert len(keys) == len(set(keys)), f"a backup repeats keys: {keys}"

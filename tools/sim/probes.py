@@ -19,7 +19,8 @@ from twisted.python.failure import Failure
 
 from madkv.client.twisted.client import DeferredTransaction, TwistedClient
 from madkv.errors import OutcomeUnknown, OutOfSpace
-from tools.sim.backups import back_up
+from madkv.model.ranges import KeyRange, key_after
+from tools.sim.backups import ALL_KEYS, back_up
 from tools.sim.cluster_clients import ClientHost
 from tools.sim.steps import COMMIT_STEPS, SPLIT_STEPS, DelayingReactor, next_step
 
@@ -249,13 +250,15 @@ class Probe:
         (delayed,) = rng.choices((first, other), DELAYED_WEIGHTS)
         (step,) = rng.choices(COMMIT_STEPS, COMMIT_WEIGHTS)
         self._delay([servers[delayed]])
-        reads = [self._read_all()]
+        reads = [self._read_all(self._generations.keys)]
         await deferLater(self._reactor, HEAD_START_SECONDS)
         self._resume_at(step)
         await self._generations.advance(first)
         if rng.random() < READ_AGAIN_CHANCE:
             self._world.counts["probes: begun after a write"] += 1
-            reads.append(self._read_all())
+            # A read of one partition is not validated, so nothing makes up for a lock that it has ignored.
+            keys = rng.choice((self._generations.keys, [other, other + ODD]))
+            reads.append(self._read_all(keys))
         await DeferredList(reads)
 
     async def meet_split(self, step: str, servers: Collection[str]) -> None:
@@ -270,7 +273,7 @@ class Probe:
         if later_steps and rng.random() < DELAY_CHANCE:
             self._delay(servers)
             self._resume_at(rng.choice(later_steps))
-        await DeferredList([self._read_all(), self.start(self._generations.advance())])
+        await DeferredList([self._read_all(self._generations.keys), self.start(self._generations.advance())])
         await self._client.close()
 
     def _delay(self, servers: Collection[str]) -> None:
@@ -282,8 +285,9 @@ class Probe:
 
     # --- Reading ------------------------------------------------------------------------------------------------------
 
-    def _read_all(self) -> Deferred[Any]:
-        rng, client, keys = self._world.rng, self._client, self._generations.keys
+    def _read_all(self, keys: list[bytes]) -> Deferred[Any]:
+        rng = self._world.rng
+        client = self._client
         reads: list[Coroutine[Any, Any, None]] = []
         for name, read_key in KEY_READS.items():
             # The client sends a lone get as a Get, and simultaneous ones as one Read.
@@ -295,8 +299,8 @@ class Probe:
             reads.append(self._check(name, partial(read, client, keys), is_atomic=True))
         # Several transactions would mostly conflict with the write and take turns, which keep it from its steps.
         name = rng.choice(list(TRANSACTION_READS))
-        reads.append(self._check(name, partial(self._transact, TRANSACTION_READS[name]), is_atomic=True))
-        reads.append(self._check("a backup", self._back_up, is_atomic=True))
+        reads.append(self._check(name, partial(self._transact, TRANSACTION_READS[name], keys), is_atomic=True))
+        reads.append(self._check("a backup", partial(self._back_up, keys), is_atomic=True))
         rng.shuffle(reads)
         return DeferredList([self.start(each) for each in reads])
 
@@ -305,14 +309,18 @@ class Probe:
         self._generations.check(name, await read(), oldest, is_atomic=is_atomic)
         self._world.counts["probes: reads"] += 1
 
-    async def _transact(self, read: Read[DeferredTransaction]) -> Findings:
+    async def _transact(self, read: Read[DeferredTransaction], keys: list[bytes]) -> Findings:
         async def read_keys(txn: DeferredTransaction) -> Findings:
-            return await read(txn, self._generations.keys)
+            return await read(txn, keys)
 
         with suppress(OutcomeUnknown, OutOfSpace):  # Its validation in several partitions is a write.
             return await self._client.transact(read_keys)
         return {}
 
-    async def _back_up(self) -> Findings:
-        pairs = await back_up(self._world, self._new_client)
-        return _among(pairs.items(), self._generations.keys)
+    async def _back_up(self, keys: list[bytes]) -> Findings:
+        """Back up the store, or export the range of `keys` if those are only a part of the probe's."""
+        wanted = ALL_KEYS
+        if keys != self._generations.keys:
+            wanted = KeyRange(min(keys), key_after(max(keys)))
+        pairs = await back_up(self._world, self._new_client, wanted)
+        return _among(pairs.items(), keys)

@@ -15,6 +15,11 @@ COMMITS: ByTitle = {
             [("about to change them.\n            return False", "about to change them.\n            return True")],
         ),
         (
+            "an export of one partition ignores locks",
+            "server/backups.py",
+            [("if self._lock_waits.prepared.transactions:", "if False:")],
+        ),
+        (
             "get_versioned ignores locks",
             "server/commands/gets.py",
             [("check_free(service.lock_waits.prepared, key_range(key))  # A prepared write", "# A prepared write")],
